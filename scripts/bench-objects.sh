@@ -5,6 +5,7 @@
 one_s3=http://127.0.0.1:18631
 two_s3=http://127.0.0.1:18632
 files=http://127.0.0.1:18623
+garage=http://127.0.0.1:18624
 mib=1048576
 
 # make_bucket URL...: at the first node; the others succeed when they know it.
@@ -75,38 +76,89 @@ note_rate() {
   bench "$@" --seconds "$seconds" | field rate_per_second >>"$folder/$name.rates"
 }
 
-# against_garage FIGURE NAME RATE TARGET: Garage 2.0.0 is not run. It made RATE on a machine with two processors, one node, and fsync off.
-against_garage() {
-  local found
+# start_garage: one node with LMDB and without fsync, which are its defaults, and an empty bucket. Leaves a key in `garage_key`.
+start_garage() {
+  local id=GK000000000000000000000001 secret begun=$SECONDS
+  local -x GARAGE_CONFIG_FILE=$folder/garage.toml RUST_LOG=warn
+  secret=$(od -An -N32 -tx1 /dev/urandom | tr -d ' \n')
+  cat >"$GARAGE_CONFIG_FILE" <<CONF
+metadata_dir = "$folder/garage/meta"
+data_dir = "$folder/garage/data"
+replication_factor = 1
+rpc_bind_addr = "127.0.0.1:18625"
+rpc_public_addr = "127.0.0.1:18625"
+rpc_secret = "$secret"
+s3_api = { s3_region = "us-east-1", api_bind_addr = "${garage#http://}" }
+CONF
+  garage server 2>"$folder/garage.log" &
+  pids+=($!)
+  until garage status >/dev/null 2>&1; do
+    [ $((SECONDS - begun)) -lt 60 ] || { echo 'Garage does not start'; tail -n 5 "$folder/garage.log"; exit 1; }
+    sleep 0.1
+  done
+  {
+    garage layout assign --zone one --capacity 100G "$(garage node id --quiet | cut -d @ -f 1)"
+    garage layout apply --version 1
+    garage key import --yes "$id" "$secret"
+    garage bucket create bench
+    garage bucket allow --read --write --key "$id" bench
+  } >/dev/null
+  garage_key=$id.$secret
+}
+
+# start_with_key: as start_empty, but the node asks for keys. Leaves one in `key`.
+start_with_key() {
+  stop
+  rm -rf "$folder/one" "$folder/certs"
+  issue_one
+  "$atoll" key init --dir "$folder/certs" >/dev/null
+  start_one
+  ATOLL_AUTH_KEY=$folder/certs/auth.key make_bucket "$one"
+  key=$("$atoll" key create bench --role writer --endpoint "$one" --auth-key "$folder/certs/auth.key" 2>/dev/null | awk '$1 == "key" { print $2 }')
+}
+
+# note_rates NAME ARGUMENT...: the same load for Atoll and then for Garage. Neither waits for what the other has left for the disk.
+note_rates() {
+  local name=$1
+  shift
+  sync
+  ATOLL_KEY=$key note_rate "$name" "$@" --endpoint "$one_s3"
+  sync
+  [ -z "$garage_key" ] || ATOLL_KEY=$garage_key note_rate "garage-$name" "$@" --endpoint "$garage"
+}
+
+# compare_rates FIGURE NAME OTHER TARGET: the rates of Atoll against those of another program, if that is there.
+compare_rates() {
+  local found other
   found=$(median <"$folder/$2.rates")
-  row "$1 against Garage without fsync" "$(compute "$found / $3")" least "$4" "$(printf "%.0f/s of Garage's recorded %d/s" "$found" "$3")"
+  if [ -e "$folder/$3-$2.rates" ]; then
+    other=$(median <"$folder/$3-$2.rates")
+    row "$1" "$(compute "$found / $other")" least "$4" "$(printf '%.0f/s against %.0f/s' "$found" "$other")"
+  else
+    fact "$1" 'not measured' "$(printf '%.0f/s; %s is missing' "$found" "$3")"
+  fi
 }
 
 measure_object_rates() {
-  local turn nginx
-  start_empty
+  local turn nginx key garage_key=''
+  start_with_key
   nginx=$(PATH=$PATH:/usr/sbin command -v nginx) || true
   [ -z "$nginx" ] || start_files "$nginx"
-  upload "$one_s3" 100 "$mib" --connections 8 >/dev/null
+  ! command -v garage >/dev/null || start_garage
+  ATOLL_KEY=$key upload "$one_s3" 100 "$mib" --connections 8 >/dev/null
+  [ -z "$garage_key" ] || ATOLL_KEY=$garage_key upload "$garage" 100 "$mib" --connections 8 >/dev/null
   for ((turn = 0; turn < turns; turn++)); do
-    note_rate object-get get-object --endpoint "$one_s3" --connections 8 --keys 100
-    [ -z "$nginx" ] || note_rate file-get get-object --endpoint "$files" --connections 8 --keys 100
+    note_rates get get-object --connections 8 --keys 100
+    [ -z "$nginx" ] || note_rate nginx-get get-object --endpoint "$files" --connections 8 --keys 100
   done
-  for ((turn = 0; turn < turns; turn++)); do
-    # Another seed each time: of equal bytes a node writes nothing.
-    note_rate object-small put-object --endpoint "$one_s3" --connections 16 --value-bytes 4096 --seed $((turn + 2))
-    note_rate object-put put-object --endpoint "$one_s3" --connections 8 --value-bytes "$mib" --seed $((turn + 2))
-  done
-  against_garage 'PUT of objects of 4 KiB' object-small 1500 5
-  against_garage 'PUT of objects of 1 MiB' object-put 421 1
-  against_garage 'GET of objects of 1 MiB' object-get 1500 2
-  if [ -n "$nginx" ]; then
-    row 'GET of objects of 1 MiB against files of nginx' \
-      "$(compute "$(median <"$folder/object-get.rates") / $(median <"$folder/file-get.rates")")" least 0.5 \
-      "$(printf '%.0f/s against %.0f/s' "$(median <"$folder/object-get.rates")" "$(median <"$folder/file-get.rates")")"
-  else
-    fact 'GET of objects of 1 MiB against files' 'not measured' 'nginx is missing'
-  fi
+  # Another seed each time: of equal bytes a node writes nothing.
+  for ((turn = 0; turn < turns; turn++)); do note_rates small put-object --connections 16 --value-bytes 4096 --seed $((turn + 2)); done
+  for ((turn = 0; turn < turns; turn++)); do note_rates put put-object --connections 8 --value-bytes "$mib" --seed $((turn + 2)); done
+  compare_rates 'PUT of objects of 4 KiB against Garage without fsync' small garage 5
+  compare_rates 'PUT of objects of 1 MiB against Garage without fsync' put garage 1
+  compare_rates 'GET of objects of 1 MiB against Garage' get garage 2
+  compare_rates 'GET of objects of 1 MiB against files of nginx' get nginx 0.5
+  rm -rf "$folder/garage"
 }
 
 measure_object_memory() {

@@ -82,13 +82,16 @@ configure() {
   done
 }
 
+# issue_one: the configuration and the certificates of a region of one node.
+issue_one() {
+  configure 1
+  "$atoll" certs init --cluster measured --dir "$folder/certs" >/dev/null
+  "$atoll" certs issue --region r1 --node r1-1 --dir "$folder/certs" >/dev/null
+}
+
 # start_one: a region of one node, as in production; its process is the last of `pids`.
 start_one() {
-  if [ ! -e "$folder/certs" ]; then
-    configure 1
-    "$atoll" certs init --cluster measured --dir "$folder/certs" >/dev/null
-    "$atoll" certs issue --region r1 --node r1-1 --dir "$folder/certs" >/dev/null
-  fi
+  [ -e "$folder/certs" ] || issue_one
   "$atoll" serve --config "$folder/regions.toml" --region r1 --node r1-1 --data "$folder/one" --certs "$folder/certs" \
     2>>"$folder/one.log" &
   pids+=($!)

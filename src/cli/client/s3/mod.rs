@@ -1,7 +1,7 @@
 //! What is used of S3, as typed calls to one node: buckets, objects, and their [`uploads`] in parts.
 
 mod answers;
-mod signature;
+pub(crate) mod signature;
 mod uploads;
 
 use std::fmt;
@@ -264,10 +264,12 @@ impl S3Client {
         insert_header(&mut request.headers, HOST, Some(&base.authority()))?;
         let payload = match base.is_https() {
             // Nobody on the way can change it, and it has a checksum against accidents.
-            true => "UNSIGNED-PAYLOAD".to_owned(),
+            true => signature::UNSIGNED.to_owned(),
             false => signature::hash(&request.body),
         };
-        signature::sign(&mut request, self.key.parts(), &payload, SystemTime::now());
+        let (target, key) = (request.path.to_string(), self.key.parts());
+        let line = (request.method.as_str(), target.as_str());
+        signature::sign(line, &mut request.headers, key, &payload, SystemTime::now());
         let seconds = (request.body.len() as u64 + size) / limits::OBJECT_BYTES_PER_SECOND_MIN;
         request.timeout = Some(limits::OBJECT_TIMEOUT + Duration::from_secs(seconds));
         let is_read = request.method == Method::GET;

@@ -4,36 +4,43 @@
 use std::collections::BTreeMap;
 use std::time::SystemTime;
 
-use hyper::header::{AUTHORIZATION, HeaderName, HeaderValue};
+use hyper::header::{AUTHORIZATION, HeaderMap, HeaderName, HeaderValue};
 use ring::{digest, hmac};
 
-use crate::cli::client::Request;
 use crate::wire::hex;
 
 /// Clients have to name one. Which it is means nothing to a node.
 const REGION: &str = "us-east-1";
 
-/// Signs a request with all its headers, among which has to be that of the host. `payload` is the hash of its body, or says that it is
-/// not signed.
-pub(super) fn sign(request: &mut Request, (id, secret): (&str, &str), payload: &str, now: SystemTime) {
+/// In place of the hash of a body that is not signed.
+pub(crate) const UNSIGNED: &str = "UNSIGNED-PAYLOAD";
+
+/// Signs a request with all its headers, among which has to be that of the host. `target` is its path and query, as they are sent.
+/// `payload` is the hash of its body, or [`UNSIGNED`].
+pub(crate) fn sign(
+    (method, target): (&str, &str),
+    headers: &mut HeaderMap,
+    (id, secret): (&str, &str),
+    payload: &str,
+    now: SystemTime,
+) {
     let time = humantime::format_rfc3339_seconds(now).to_string();
     let time = time.replace(['-', ':'], "");
     for (name, text) in [("x-amz-date", time.as_str()), ("x-amz-content-sha256", payload)] {
         let value = HeaderValue::from_str(text).expect("both are letters, digits and hyphens");
-        request.headers.insert(HeaderName::from_static(name), value);
+        headers.insert(HeaderName::from_static(name), value);
     }
-    let headers = request.headers.iter();
-    let headers: BTreeMap<&str, &[u8]> = headers
+    let sorted: BTreeMap<&str, &[u8]> = headers
+        .iter()
         .map(|(name, value)| (name.as_str(), value.as_bytes().trim_ascii()))
         .collect();
-    let names: Vec<&str> = headers.keys().copied().collect();
+    let names: Vec<&str> = sorted.keys().copied().collect();
     let names = names.join(";");
-    let lines = headers.iter();
+    let lines = sorted.iter();
     let lines = lines.map(|(name, value)| format!("{name}:{}\n", String::from_utf8_lossy(value)));
     let lines: String = lines.collect();
 
-    let target = request.path.to_string();
-    let (path, query) = target.split_once('?').unwrap_or((&target, ""));
+    let (path, query) = target.split_once('?').unwrap_or((target, ""));
     let mut parameters: Vec<(&str, &str)> = query
         .split('&')
         .filter_map(|parameter| parameter.split_once('='))
@@ -42,10 +49,7 @@ pub(super) fn sign(request: &mut Request, (id, secret): (&str, &str), payload: &
     let parameters = parameters.iter().map(|(name, value)| format!("{name}={value}"));
     let parameters = parameters.collect::<Vec<_>>().join("&");
 
-    let canonical = format!(
-        "{}\n{path}\n{parameters}\n{lines}\n{names}\n{payload}",
-        request.method
-    );
+    let canonical = format!("{method}\n{path}\n{parameters}\n{lines}\n{names}\n{payload}");
     let scope = format!("{}/{REGION}/s3/aws4_request", &time[..8]);
     let text = format!(
         "AWS4-HMAC-SHA256\n{time}\n{scope}\n{}",
@@ -61,7 +65,7 @@ pub(super) fn sign(request: &mut Request, (id, secret): (&str, &str), payload: &
     );
     let mut shown = HeaderValue::from_str(&shown).expect("a key has only visible ASCII");
     shown.set_sensitive(true);
-    request.headers.insert(AUTHORIZATION, shown);
+    headers.insert(AUTHORIZATION, shown);
 }
 
 /// The SHA-256 of some bytes, as text.
@@ -78,7 +82,6 @@ fn code(key: &[u8], text: &[u8]) -> Vec<u8> {
 mod tests {
     use std::time::{Duration, UNIX_EPOCH};
 
-    use hyper::Method;
     use hyper::header::{HOST, RANGE};
 
     use super::*;
@@ -106,16 +109,16 @@ mod tests {
                 "fea454ca298b7da1c68078a5d1bdbfbbe0d65c699e0f91ac7a200a0136783543",
             ),
         ] {
-            let mut request = Request::new(Method::GET, path);
+            let mut headers = HeaderMap::new();
             let host = HeaderValue::from_static("examplebucket.s3.amazonaws.com");
-            request.headers.insert(HOST, host);
+            headers.insert(HOST, host);
             if let Some(range) = range {
-                request.headers.insert(RANGE, HeaderValue::from_static(range));
+                headers.insert(RANGE, HeaderValue::from_static(range));
             }
             // The 24th of May 2013.
             let now = UNIX_EPOCH + Duration::from_secs(1_369_353_600);
-            sign(&mut request, key, &hash(b""), now);
-            let shown = request.headers[AUTHORIZATION].to_str().unwrap();
+            sign(("GET", &path.to_string()), &mut headers, key, &hash(b""), now);
+            let shown = headers[AUTHORIZATION].to_str().unwrap();
             assert!(shown.ends_with(signature), "{shown}");
         }
     }

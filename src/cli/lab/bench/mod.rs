@@ -50,7 +50,7 @@ Examples:
 
 Without --rate each connection sends when it has its answer (closed loop). With it requests are due at that rate, and \
 latencies count from when they were due, so that a pause of the node is charged for all that would have come meanwhile. \
-Requests for objects go to the address that a node has for S3. They are not signed: it must let strangers in. \
+Requests for objects go to the address that a node has for S3. They are signed where there is a key, so any other store of S3 can be measured, too. \
 What is written stays: use a namespace of its own."
 )]
 pub(crate) struct BenchArgs {
@@ -141,10 +141,7 @@ pub(crate) async fn run(mut args: BenchArgs, context: &mut Context) -> Result<Ou
         keys: args.keys,
         distribution: args.distribution,
         consistency: context.connection.options.consistency,
-        key: match args.mix.is_over_s3() {
-            true => None,
-            false => credentials::key_for(&context.connection.nodes()[0], &context.connection.options)?,
-        },
+        key: credentials::key_for(&context.connection.nodes()[0], &context.connection.options)?,
         seed: args.seed,
     };
     let answered = Arc::new(AtomicU64::new(0));

@@ -1,11 +1,14 @@
 //! What is asked for: one request after another, made of parts that are ready beforehand.
 
 use std::io::Write as _;
+use std::time::SystemTime;
 
 use clap::ValueEnum;
+use hyper::header::{HOST, HeaderMap, HeaderValue};
 
 use super::keys::{Distribution, Keys, below};
 use super::request::{Pool, Request};
+use crate::cli::client::s3::signature::{UNSIGNED, sign};
 use crate::cli::connection::Consistency;
 use crate::cli::credentials::ShownKey;
 use crate::model::ids::Namespace;
@@ -81,10 +84,13 @@ pub(super) struct Choice {
     pub(super) seed: u64,
 }
 
+/// What requests call the node.
+const HOST_NAME: &str = "localhost";
+
 /// What every request has.
 pub(super) fn common_headers(key: Option<&ShownKey>) -> String {
     let shown = key.map(|key| format!("Authorization: {}\r\n", key.authorization()));
-    format!("Host: localhost\r\n{}", shown.unwrap_or_default())
+    format!("Host: {HOST_NAME}\r\n{}", shown.unwrap_or_default())
 }
 
 /// A namespace as it stands in paths.
@@ -120,7 +126,8 @@ impl Workload {
             }
         };
         let pool = Pool::new(choice.value_bytes, byte);
-        let mut headers = format!(" HTTP/1.1\r\n{}", common_headers(choice.key.as_ref()));
+        let shown = choice.key.as_ref().filter(|_| !choice.mix.is_over_s3());
+        let mut headers = format!(" HTTP/1.1\r\n{}", common_headers(shown));
         if let Some(level) = choice.consistency {
             headers.push_str(&format!("Atoll-Consistency: {}\r\n", level.as_str()));
         }
@@ -149,7 +156,9 @@ impl Workload {
             Mix::Put | Mix::Counter | Mix::Set | Mix::Batch | Mix::PutObject => false,
         };
         self.write_target(&mut request.text, is_read, key);
+        let signature = self.signature(&request.text);
         request.text.extend_from_slice(self.headers.as_bytes());
+        request.text.extend_from_slice(&signature);
         if is_read {
             request.text.extend_from_slice(b"\r\n");
             return;
@@ -172,6 +181,20 @@ impl Workload {
             self.body.len() + request.value.bytes
         );
         request.text.extend_from_slice(&self.body);
+    }
+
+    /// The headers that sign a request over S3 with this method and target. Its body is not signed, as with most clients over HTTPS.
+    fn signature(&self, line: &[u8]) -> Vec<u8> {
+        let Some(key) = self.choice.key.as_ref().filter(|_| self.choice.mix.is_over_s3()) else {
+            return Vec::new();
+        };
+        let line = String::from_utf8_lossy(line);
+        let request = line.split_once(' ').expect("it has a method and a target");
+        let mut headers = HeaderMap::from_iter([(HOST, HeaderValue::from_static(HOST_NAME))]);
+        sign(request, &mut headers, key.parts(), UNSIGNED, SystemTime::now());
+        let added = headers.iter().filter(|(name, _)| **name != HOST);
+        let lines = added.flat_map(|(name, value)| [name.as_ref(), &b": "[..], value.as_bytes(), b"\r\n"]);
+        lines.collect::<Vec<_>>().concat()
     }
 
     fn write_target(&self, text: &mut Vec<u8>, is_read: bool, key: u64) {
@@ -250,6 +273,10 @@ mod tests {
         assert_eq!(path(Mix::PutObject), "/bench/key-0000000000");
         assert_eq!(path(Mix::GetObject), "/bench/key-0000000000");
         assert!(path(Mix::ListObjects).starts_with("/bench?list-type=2&"));
+        let get = request(Mix::GetObject);
+        assert!(
+            get.contains("\r\nauthorization: AWS4-HMAC-SHA256 Credential=id/") && !get.contains("secret")
+        );
     }
 
     #[test]

@@ -339,8 +339,14 @@ impl NodeOperator {
         let machine = world.machine(site);
         machine.clock.set(0, 0);
         machine.disk.set_full(false);
-        // The incarnation of a disk is named by the second in which it begins, and must not have the name of one before.
-        if world.last_incarnation(site) >= Some(machine.clock.seconds()) {
+        // The incarnation of a disk is named by the second in which it begins, and must not have the name of one before. An earlier name
+        // will do: the disk before may have begun under a clock that was minutes ahead. The process may start in the next second.
+        let now = machine.clock.seconds();
+        if world
+            .incarnations(site)
+            .iter()
+            .any(|taken| (now..=now + 1).contains(taken))
+        {
             return false;
         }
         if world.member(site).is_some() {

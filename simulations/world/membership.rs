@@ -115,9 +115,9 @@ impl World {
         self.disks_replaced += 1;
         let dice = Dice::new(self.seed, &format!("disk {} of {site}", self.disks_replaced));
         let disk = SimDisk::new(site, self.speed, dice, self.recorder().clone());
-        let last_incarnation = self.last_incarnation(site);
+        let incarnations = self.incarnations(site);
         let node = self.node_mut(site);
-        node.last_incarnation = last_incarnation;
+        node.lost_incarnations = incarnations;
         node.machine.disk = Arc::new(disk);
         node.machine.has_torn_tail = false;
         self.recorder().event(format_args!("{site} has a new disk"));
@@ -133,10 +133,11 @@ impl World {
         })
     }
 
-    /// The latest incarnation of all disks that a machine has had.
-    pub fn last_incarnation(&self, site: Site) -> Option<u64> {
+    /// The incarnations of all disks that a machine has had.
+    pub fn incarnations(&self, site: Site) -> Vec<u64> {
         let present = self.member(site).map(|member| u64::from(member.incarnation.0));
-        present.max(self.node(site).last_incarnation)
+        let lost = self.node(site).lost_incarnations.iter().copied();
+        lost.chain(present).collect()
     }
 
     /// The partitions of the cluster.

@@ -54,8 +54,8 @@ struct Node {
     frozen_until: Option<Moment>,
     /// The number of the last boot, counted over all nodes.
     boot: Option<u64>,
-    /// The latest of those of its lost disks, by the second in which each incarnation began.
-    last_incarnation: Option<u64>,
+    /// Those of its lost disks: the second in which each began.
+    lost_incarnations: Vec<u64>,
 }
 
 impl Node {
@@ -127,7 +127,7 @@ impl World {
                 process: None,
                 frozen_until: None,
                 boot: None,
-                last_incarnation: None,
+                lost_incarnations: Vec::new(),
             };
             (site, node)
         };

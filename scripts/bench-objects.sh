@@ -113,8 +113,8 @@ start_with_key() {
   issue_one
   "$atoll" key init --dir "$folder/certs" >/dev/null
   start_one
-  ATOLL_AUTH_KEY=$folder/certs/auth.key make_bucket "$one"
-  key=$("$atoll" key create bench --role writer --endpoint "$one" --auth-key "$folder/certs/auth.key" 2>/dev/null | awk '$1 == "key" { print $2 }')
+  key=$("$atoll" key create bench --role admin --endpoint "$one" --auth-key "$folder/certs/auth.key" 2>/dev/null | awk '$1 == "key" { print $2 }')
+  ATOLL_KEY=$key make_bucket "$one"
 }
 
 # note_rates NAME ARGUMENT...: the same load for Atoll and then for Garage. Neither waits for what the other has left for the disk.

@@ -4,6 +4,7 @@
 
 one=http://127.0.0.1:18601      # a region by itself, or the first of three
 two=http://127.0.0.1:18602
+three=http://127.0.0.1:18603
 guarded=https://127.0.0.1:18603 # a region by itself that asks for keys
 redis_port=18620
 floor=http://127.0.0.1:18621
@@ -26,7 +27,7 @@ row() {
     short = kind == "least" ? target - found : found - target
     if (short <= 0) print "ok"; else printf "short by %.3g", short
   }')
-  printf '%s\t%.3g\t%s\t%s\t%s\n' "$1" "$2" "at $3 $4" "$verdict" "${5:-}" >>"$folder/table"
+  printf '%s\t%s\t%s\t%s\t%s\n' "$1" "$(compute "sprintf($2 < 1000 ? \"%.3g\" : \"%.0f\", $2)")" "at $3 $4" "$verdict" "${5:-}" >>"$folder/table"
 }
 
 # fact FIGURE FOUND: what has no target.
@@ -248,12 +249,13 @@ measure_distance() {
   row 'bytes on the wire for each change of 256 bytes' "$used" most 331
 }
 
-# start_region N: one of three regions that are processes of their own. The second has its data in memory: regions have disks of their own, and here
-# the others would wait for what it writes.
+# start_region N: one of three regions that are processes of their own. Regions have machines of their own, and what is measured is what the
+# return of the second does to the others, not its neighbourhood. So it has its data in memory, where nobody waits for what it writes, and gets
+# the processors only when nobody else wants them.
 start_region() {
-  local data=$folder/apart/r$1
-  [ "$1" -ne 2 ] || data=$memory/r2
-  "$atoll" serve --config "$folder/regions.toml" --region "r$1" --node "r$1-1" --data "$data" --certs "$folder/apart/certs" \
+  local data=$folder/apart/r$1 behind=()
+  [ "$1" -ne 2 ] || data=$memory/r2 behind=(chrt --idle 0)
+  "${behind[@]}" "$atoll" serve --config "$folder/regions.toml" --region "r$1" --node "r$1-1" --data "$data" --certs "$folder/apart/certs" \
     2>>"$folder/r$1.log" &
   pids+=($!)
   [ "$1" -ne 2 ] || second=$!
@@ -261,7 +263,8 @@ start_region() {
 
 start_apart() {
   local n
-  rm -rf "$folder/apart"
+  stop
+  rm -rf "$folder/apart" "$memory/r2"
   configure 3
   "$atoll" certs init --cluster measured --dir "$folder/apart/certs" >/dev/null
   for n in 1 2 3; do
@@ -278,17 +281,31 @@ wait_until_whole() {
   until "$atoll" bench lag --endpoint "$one" --endpoint "$two" --samples 16 --pause-ms 0 >/dev/null 2>&1; do sleep 0.1; done
 }
 
-# return_of_second CHANGES: starts the second region again. Leaves in `came` how many changes a second it has got until it was whole, and in `meanwhile` the
-# p99 of writes at the first one.
+# wait_until_calm: until the regions have done what a load has left, such as merging tables.
+wait_until_calm() {
+  local used=-100 before pid
+  while before=$used; do
+    used=$(for pid in "${pids[@]}"; do [ ! -e "/proc/$pid" ] || ticks "$pid"; done | awk '{ sum += $1 } END { print sum }')
+    [ $((used - before)) -gt 10 ] || break
+    sleep 1
+  done
+  sync
+}
+
+# write_in_others: 500 writes a second, to the first and the third region. Prints their p99.
+write_in_others() { bench put --endpoint "$one" --endpoint "$three" --namespace steady --rate 500 --seconds "$seconds" | field p99_ms; }
+
+# return_of_second CHANGES: starts the second region again, while others are written. Adds to `came` how many changes a second it has got until
+# it was whole, and to `meanwhile` the p99 of these writes.
 return_of_second() {
-  local begun_at spent
+  local begun_at
+  wait_until_calm
   begun_at=$(date +%s%N)
   start_region 2
-  bench put --endpoint "$one" --rate 500 --seconds "$seconds" | field p99_ms >"$folder/meanwhile" &
+  write_in_others >>"$folder/meanwhile" &
   wait_until_whole
-  spent=$(compute "($(date +%s%N) - $begun_at) / 1e9")
+  compute "$1 / (($(date +%s%N) - $begun_at) / 1e9)" >>"$folder/came"
   wait $!
-  came=$(compute "$1 / $spent") meanwhile=$(cat "$folder/meanwhile")
 }
 
 stop_second() {
@@ -296,26 +313,63 @@ stop_second() {
   wait "$second" 2>/dev/null || true
 }
 
-# A region that was away, and then one that has lost its disk.
+# compare_p99: of the writes while the second region came back, against those while all was well.
+compare_p99() {
+  local normal meanwhile
+  normal=$(median <"$folder/normal") meanwhile=$(median <"$folder/meanwhile")
+  row 'p99 of a PUT elsewhere meanwhile against normal' "$(compute "$meanwhile / $normal")" most 1.5 \
+    "$(printf '%.2f ms and %.2f ms' "$meanwhile" "$normal")"
+  rm "$folder/normal" "$folder/meanwhile" "$folder/came"
+}
+
+# A region that was away.
 measure_catch_up() {
-  local normal meanwhile accept came second
+  local accept came second
   say "catching up with $backlog changes"
   start_apart
-  normal=$(bench put --endpoint "$one" --rate 500 --seconds "$seconds" | field p99_ms)
+  write_in_others >"$folder/normal"
   stop_second
   accept=$(bench put --endpoint "$one" --requests "$backlog" --seconds 600 | field rate_per_second)
   return_of_second "$backlog"
+  came=$(cat "$folder/came")
   row 'catch-up against the rate of accepting writes' "$(compute "$came / $accept")" least 2 "$(printf '%.0f/s against %.0f/s' "$came" "$accept")"
-  row 'p99 of a PUT meanwhile against normal' "$(compute "$meanwhile / $normal")" most 1.5 "$(printf '%.2f ms and %.2f ms' "$meanwhile" "$normal")"
+  compare_p99
+}
 
-  say "a lost disk with $backlog rows"
-  bench batch --endpoint "$one" --distribution sequence --keys $((backlog / 100)) --requests $((backlog / 100)) --seconds 600 >/dev/null
+# A region that has lost its disk.
+measure_resync() {
+  local turn second
+  say "a lost disk with $lost_rows rows: $turns turns"
+  start_apart
+  warm_up=0 bench batch --endpoint "$one" --connections 4 --distribution sequence --keys $((lost_rows / 100)) --requests $((lost_rows / 100)) \
+    --seconds 600 >/dev/null
   wait_until_whole
-  stop_second
-  rm -rf "$memory/r2"
-  return_of_second "$backlog"
-  row 'rows a second to a region that has lost its disk' "$came" least 50000
-  row 'p99 of a PUT meanwhile against normal' "$(compute "$meanwhile / $normal")" most 1.5 "$(printf '%.2f ms and %.2f ms' "$meanwhile" "$normal")"
+  for ((turn = 0; turn < turns; turn++)); do
+    wait_until_calm
+    write_in_others >>"$folder/normal"
+    stop_second
+    rm -rf "$memory/r2"
+    return_of_second "$lost_rows"
+    say "$(tail -n 1 "$folder/came") rows/s, p99 $(tail -n 1 "$folder/meanwhile") ms against $(tail -n 1 "$folder/normal") ms"
+  done
+  "$atoll" digest --config "$folder/regions.toml" --wait 60 >/dev/null || { echo 'the regions are not equal'; exit 1; }
+  row "rows a second to a region that has lost its disk, of $lost_rows" "$(median <"$folder/came")" least 50000
+  compare_p99
+}
+
+# measure_scrub PROCESS: what an idle node takes, with one round of the scrub in each hour.
+measure_scrub() {
+  local before idle round
+  wait_until_calm
+  before=$(ticks "$1")
+  sleep "$((seconds * 2))"
+  idle=$(compute "($(ticks "$1") - $before) / ($seconds * 2)")
+  # It reads the rest of the round under way, which has hardly begun, and another one.
+  before=$(ticks "$1")
+  "$atoll" scrub --now --endpoint "$one" >/dev/null
+  round=$(compute "($(ticks "$1") - $before) / 2 / 100")
+  row "processor use of an idle node that scrubs $rows rows, % of one" "$(compute "$idle + 100 * $round / 3600")" most 1 \
+    "$(printf '%.2f %%, and %.1f s for a round' "$idle" "$round")"
 }
 
 # One region with many rows.
@@ -343,6 +397,7 @@ measure_rows() {
   sleep "$seconds"
   node=${pids[-1]}
   row "memory of an idle node with $rows rows, MiB" "$(awk '/^VmRSS/ { print $2 / 1024 }' "/proc/$node/status")" most 600
+  measure_scrub "$node"
   kill -9 "$node"
   wait "$node" 2>/dev/null || true
   unset 'pids[-1]'

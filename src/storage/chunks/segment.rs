@@ -8,6 +8,8 @@ use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
+use rustix::buffer::spare_capacity;
+use rustix::io::{pread, retry_on_intr};
 
 use crate::model::object::ChunkId;
 use crate::ports::store::StoreError;
@@ -145,9 +147,21 @@ pub(super) fn read_header(file: &File, offset: u64) -> io::Result<Option<RecordH
 
 /// The bytes of the chunk whose record begins at `offset`. None if they are damaged.
 pub(super) fn read_bytes(file: &File, offset: u64, header: &RecordHeader) -> io::Result<Option<Bytes>> {
-    let mut bytes = vec![0; header.len.unwrap_or(0) as usize];
-    let is_whole = read_whole(file, &mut bytes, offset + RecordHeader::BYTES as u64)?;
-    Ok((is_whole && ChunkId::of(&bytes) == header.id).then(|| Bytes::from(bytes)))
+    let (len, start) = (
+        header.len.unwrap_or(0) as usize,
+        offset + RecordHeader::BYTES as u64,
+    );
+    // Not filled with zeros first: that was a tenth of the work of a download.
+    let mut bytes = Vec::with_capacity(len);
+    while bytes.len() < len {
+        let at = start + bytes.len() as u64;
+        if retry_on_intr(|| pread(file, spare_capacity(&mut bytes), at))? == 0 {
+            return Ok(None);
+        }
+    }
+    // A vector may have more room than was asked for.
+    bytes.truncate(len);
+    Ok((ChunkId::of(&bytes) == header.id).then(|| Bytes::from(bytes)))
 }
 
 /// Reads as many bytes as there is room for. Whether there are so many.

@@ -125,7 +125,7 @@ const REQUIRED_OF_GROUPS: [&str; 21] = [
 ];
 
 /// What a campaign runs with a seed.
-fn drawn(seed: u64, nodes: u64) -> Mix {
+pub fn drawn(seed: u64, nodes: u64) -> Mix {
     let mix = Mix {
         expiring: true,
         ..Mix::draw_with_nodes(seed, nodes)

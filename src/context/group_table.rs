@@ -63,6 +63,8 @@ pub struct GroupTable {
     joined: Mutex<PartitionSet>,
     /// The region does not have this node any more.
     is_expelled: AtomicBool,
+    /// See [`Self::knows_configurations`].
+    knows_configurations: AtomicBool,
     /// Whoever runs the groups; without, what is written here counts.
     judge: OnceLock<Box<dyn GroupJudge>>,
     /// What has happened to them.
@@ -95,6 +97,7 @@ impl GroupTable {
             changed: Notify::new(),
             joined: Mutex::default(),
             is_expelled: AtomicBool::new(false),
+            knows_configurations: AtomicBool::new(false),
             judge: OnceLock::new(),
             counts: GroupCounts::default(),
         }
@@ -103,6 +106,17 @@ impl GroupTable {
     /// Whether this node has its region to itself.
     pub fn is_alone(&self) -> bool {
         self.groups.is_none()
+    }
+
+    /// Whether this node has caught up with the region's group since it was started. Until then it may lack how namespaces are configured: it
+    /// was away, or a crash has taken what it had applied without an fsync.
+    pub fn knows_configurations(&self) -> bool {
+        self.is_alone() || self.knows_configurations.load(Ordering::Acquire)
+    }
+
+    /// It has.
+    pub fn note_configurations_known(&self) {
+        self.knows_configurations.store(true, Ordering::Release);
     }
 
     fn lock(&self) -> Option<MutexGuard<'_, Vec<GroupView>>> {

@@ -106,28 +106,54 @@ impl LocalRegion {
         admission: &'a Admission,
     ) -> impl Future<Output = Response> {
         let (context, begun) = (self.context(), Instant::now());
-        let default = || {
-            context.namespaces.read(&request.namespace, |namespace| {
-                Consistency::parse(&namespace.default_consistency)
-            })
-        };
         let execution = Execution {
             region: self,
             request,
             admission,
-            level: request.consistency.or_else(default),
+            level: self.level_of(request),
             scope: request.scope(context.identity.partitions),
             begun,
             deadline: begun + request.timeout,
         };
         execution.respond()
     }
+
+    /// The level that a request asks for, or else its namespace.
+    fn level_of(&self, request: &Request) -> Option<Consistency> {
+        let default = || {
+            self.context().namespaces.read(&request.namespace, |namespace| {
+                Consistency::parse(&namespace.default_consistency)
+            })
+        };
+        request.consistency.or_else(default)
+    }
 }
 
 impl Execution<'_> {
-    async fn respond(self) -> Response {
+    async fn respond(mut self) -> Response {
+        // Boxed: it is needed for a moment after a start.
+        if !self.region.context().groups.knows_configurations()
+            && let Err(error) = Box::pin(self.learn_configuration()).await
+        {
+            return self.response(Err(error));
+        }
         let answered = self.run().await;
         answered.unwrap_or_else(|error| self.response(Err(error)))
+    }
+
+    /// Level, conflict policy and home of a namespace must not be those of before this node was started. Reads at `eventual` need no other node.
+    async fn learn_configuration(&mut self) -> Result<(), RegionError> {
+        let request = self.request;
+        if request.is_read() && (!request.is_of_records() || self.level == Some(Consistency::Eventual)) {
+            return Ok(());
+        }
+        let catching_up = self.region.catch_up_with_configuration(&request.namespace);
+        let caught_up = timeout_at(self.deadline, catching_up).await;
+        caught_up.map_err(|_| {
+            self.late("this node has just started, and did not get how the namespace is configured")
+        })??;
+        self.level = self.region.level_of(request);
+        Ok(())
     }
 
     /// An answer of this node.

@@ -114,6 +114,9 @@ impl MultiRaft {
             };
             if let Some(index) = index {
                 self.wait_applied(partition, index).await;
+                if partition == REGION_GROUP {
+                    self.context.groups.note_configurations_known();
+                }
                 return Ok(());
             }
             tokio::time::sleep(LEADER_PAUSE).await;

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use tokio::task::JoinSet;
 
+use crate::model::agreement::REGION_GROUP;
 use crate::model::agreement::liveness::HEARTBEAT_INTERVAL_MS;
 use crate::model::ids::{NodeId, PartitionId};
 use crate::model::limits;
@@ -57,6 +58,7 @@ impl GroupTasks {
         tasks.spawn(spread_pauses(Arc::clone(raft)));
         tasks.spawn(node_health::ask_all(Arc::clone(raft)));
         tasks.spawn(tidy(Arc::clone(raft)));
+        tasks.spawn(learn_configurations(Arc::clone(raft)));
         Self {
             raft: Arc::clone(raft),
             tasks,
@@ -130,6 +132,13 @@ async fn tend(raft: Arc<MultiRaft>) {
             // It waits for the disk.
             tokio::spawn(stand(Arc::clone(&raft), group));
         }
+    }
+}
+
+/// Before clients have to wait for it, and while the region's group can agree.
+async fn learn_configurations(raft: Arc<MultiRaft>) {
+    while raft.catch_up_with_leader(REGION_GROUP).await.is_err() {
+        tokio::time::sleep(ASK_TIMEOUT).await;
     }
 }
 

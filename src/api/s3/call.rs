@@ -184,8 +184,9 @@ impl Call {
                 .read(&name, |known| known.bucket.clone())
         };
         let mut settings = look();
-        if settings.is_none() {
-            // Another node of this region may have made it a moment ago.
+        let may_be_old = !self.head.method.is_safe() && !region.context().groups.knows_configurations();
+        if settings.is_none() || may_be_old {
+            // Another node of this region may have made it a moment ago, or have had it keep versions before this one was started.
             let catching_up = region.catch_up_with_configuration(&name);
             let caught_up = timeout(self.api.settings.write_timeout, catching_up).await;
             let late =

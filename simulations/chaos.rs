@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use atoll::context::NodeContext;
 use atoll::model::ids::RegionId;
 use atoll::storage::FailedWrite;
 use axum::body::Body;
@@ -268,8 +269,8 @@ impl Chaos {
                 let percent = self.faults.stray_row_percent;
                 // Only then: other runs draw what they have always drawn.
                 if percent > 0 && self.dice.percent(percent) && !world.is_up(site) {
-                    let is_in_digest = self.dice.percent(50);
-                    world.machine(site).disk.add_stray_row(is_in_digest);
+                    let (is_in_digest, is_stuck) = (self.dice.percent(50), self.dice.percent(30));
+                    world.machine(site).disk.add_stray_row(is_in_digest, is_stuck);
                 }
                 world.boot(site);
             }
@@ -315,15 +316,7 @@ impl Chaos {
             }
             let context = world.context(site).filter(|_| !world.is_stopping(site));
             let Some(context) = context else { continue };
-            match context.scrub().repaired {
-                0 => {}
-                // Nobody has damaged any row: what made them differ would be hidden by the repair.
-                rows if self.faults.stray_row_percent == 0 => {
-                    let detail = format!("{site} has taken {rows} parts of its rows from other regions");
-                    world.recorder().violated("repairs", detail);
-                }
-                _ => world.recorder().reached("stray row removed"),
-            }
+            check_repairs(world, site, &context);
             if context.failures.restarts() > 0 {
                 world.recorder().reached("partition started again");
             }
@@ -371,4 +364,20 @@ fn command(world: &World, site: Site, peer: RegionId, verb: &'static str) {
         let (delay, timeout) = (Duration::from_millis(5), Duration::from_secs(5));
         let _ = gateway.call_one_of(&[site], request, delay, timeout).await;
     });
+}
+
+/// A node has repaired no more than has gone from its disk of what nobody has written. Else it reports what it has not done, or has replaced
+/// rows that nobody has damaged, which would hide what made them differ.
+pub fn check_repairs(world: &World, site: Site, context: &NodeContext) {
+    let (repaired, removed) = (
+        context.scrub().repaired,
+        world.machine(site).disk.stray_rows_removed(),
+    );
+    if repaired > removed {
+        let detail =
+            format!("{site} has repaired {repaired} places by its own word; {removed} wrong rows have gone");
+        world.recorder().violated("repairs", detail);
+    } else if repaired > 0 {
+        world.recorder().reached("stray row removed");
+    }
 }

@@ -8,7 +8,7 @@ use atoll::model::mutation::Mutation;
 use crate::campaign::{judge, on_all_cores, show_failure};
 use crate::mix::{COPIES, Coming, Comings, Faults, Mix};
 use crate::run::run;
-use crate::scenarios::longer_than_the_log;
+use crate::scenarios::{longer_than_the_log, rows_that_nobody_has_written};
 use crate::workload::Workload;
 use crate::world::disk::DiskSpeed;
 use crate::world::recorder::Events;
@@ -59,12 +59,14 @@ pub fn mix(seed: u64, nodes: u64, bug: Mutation) -> Mix {
         Mutation::LookAtOwnRows | Mutation::HandOverAtOnce => move_homes(&mut mix),
         Mutation::TokenFromTable => read_and_roam(&mut mix),
         // Rows are joined only where logs end.
-        Mutation::JoinRemoved | Mutation::JoinUnseen => {
+        Mutation::JoinRemoved | Mutation::JoinUnseen | Mutation::VectorBeforeRows => {
             mix = longer_than_the_log(seed);
             // What one side has removed or added while the other was away.
             mix.workload.sets = 20;
             mix.workload.deletes_percent = 30;
         }
+        Mutation::RepairUnread => mix = rows_that_nobody_has_written(seed),
+        Mutation::CompareWithoutMask => compare_while_written(&mut mix),
         // Nodes that were away need snapshots.
         Mutation::SnapshotWithoutVector => mix.raft_entries_kept = 8,
         Mutation::ReadWithoutLease => read_at_old_leaders(&mut mix),
@@ -207,6 +209,25 @@ fn differ_in_time(mix: &mut Mix) {
         think: Duration::from_millis(400),
         reads_percent: 10,
         tokens: false,
+        ..registers_only(&mix.workload)
+    };
+}
+
+/// Regions compare their rows all the time, while changes take their time to come: other regions agree on a row that is out of date.
+fn compare_while_written(mix: &mut Mix) {
+    mix.regions = 3;
+    mix.partitions = 1;
+    mix.scrub_interval = Duration::from_secs(1);
+    mix.batch_delay_ms = 50;
+    mix.loss_permille = 100;
+    mix.faults = Faults {
+        stall: 10,
+        ..Faults::default()
+    };
+    mix.workload = Workload {
+        keys: 4,
+        think: Duration::from_millis(100),
+        reads_percent: 10,
         ..registers_only(&mix.workload)
     };
 }

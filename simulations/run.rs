@@ -15,7 +15,7 @@ use axum::body::Body;
 use axum::http::Request;
 use tokio::sync::oneshot;
 
-use crate::chaos::Chaos;
+use crate::chaos::{Chaos, check_repairs};
 use crate::checkers::{self, Study};
 use crate::dice::Dice;
 use crate::evidence::{ClientId, Evidence, Moment, Settled, Violation};
@@ -370,6 +370,7 @@ fn sample(mix: &Mix, world: &World) {
         let Some(context) = world.context(site) else {
             continue;
         };
+        check_repairs(world, site, &context);
         for (partition, term) in context.groups.led() {
             recorder.led(site, partition, term);
         }

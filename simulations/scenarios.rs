@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use atoll::model::limits;
 
-use crate::campaign::{judge, on_all_cores, show_failure};
+use crate::campaign::{drawn, judge, on_all_cores, show_failure};
 use crate::mix::{COPIES, Faults, Isolation, Mix};
 use crate::workload::Workload;
 
@@ -20,7 +20,7 @@ struct Scenario {
     must_reach: &'static [&'static str],
 }
 
-const SCENARIOS: [Scenario; 16] = [
+const SCENARIOS: [Scenario; 18] = [
     Scenario {
         name: "a-day-apart",
         about: "a region is cut off for 24 hours under load: queues and memory stay bounded, then all converge",
@@ -94,6 +94,12 @@ const SCENARIOS: [Scenario; 16] = [
         must_reach: &["removed node answered nothing"],
     },
     Scenario {
+        name: "a-home-that-was-forgotten",
+        about: "seed 277 of three nodes: all nodes lose power before they have applied that a namespace is written at its home",
+        mix: || drawn(277, 3),
+        must_reach: &["partition led anew"],
+    },
+    Scenario {
         name: "a-follower-that-forgets",
         about: "seed 139 of three nodes: a follower starts again, and asks how far its entries are agreed on",
         mix: || of_three_copies(139),
@@ -114,8 +120,14 @@ const SCENARIOS: [Scenario; 16] = [
     Scenario {
         name: "rows-that-nobody-has-written",
         about: "disks come back with rows that nobody has written, in the digest or not: they go",
-        mix: rows_that_nobody_has_written,
-        must_reach: &["stray row", "stray row removed"],
+        mix: || rows_that_nobody_has_written(3),
+        must_reach: &["stray row", "stray row removed", "removal of a stray row lost"],
+    },
+    Scenario {
+        name: "rows-that-nobody-has-written-in-one-region",
+        about: "the same with no other region to ask: its three nodes repair each other",
+        mix: || rows_that_nobody_has_written_in_one_region(3),
+        must_reach: &["stray row", "stray row removed", "removal of a stray row lost"],
     },
 ];
 
@@ -239,7 +251,7 @@ fn longer_than_the_log_of_three() -> Mix {
 }
 
 /// Clients write all the time, so that regions hardly ever have the same changes.
-fn rows_that_nobody_has_written() -> Mix {
+pub fn rows_that_nobody_has_written(seed: u64) -> Mix {
     let mut mix = Mix {
         regions: 3,
         partitions: 4,
@@ -250,9 +262,19 @@ fn rows_that_nobody_has_written() -> Mix {
             ..Faults::default()
         },
         duration: Duration::from_secs(25),
-        ..Mix::draw(3)
+        ..Mix::draw(seed)
     };
     mix.workload.keys = 20;
+    mix
+}
+
+fn rows_that_nobody_has_written_in_one_region(seed: u64) -> Mix {
+    let mut mix = Mix {
+        regions: 1,
+        nodes: 3,
+        ..rows_that_nobody_has_written(seed)
+    };
+    mix.workload.is_alone = false;
     mix
 }
 

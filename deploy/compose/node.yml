@@ -27,7 +27,7 @@ services:
     dns_opt: ["timeout:1", "attempts:1"]
     volumes:
       # The folder and not the file: an editor replaces a file, and a mount would go on showing the old one.
-      - ../regions:/etc/atoll:ro
+      - ${ATOLL_REGIONS:-../regions}:/etc/atoll:ro
     healthcheck:
       # Whether the process answers. Whether it may get traffic the balancers ask.
       test: ["CMD", "atoll", "health", "live"]

@@ -1,6 +1,7 @@
 //! A node's disk: the in-memory store, with writes that take time, stall, fail, find no room, and are cut in the middle
 //! by a crash. What a write of unknown outcome has left is known to the recorder when the store knows it.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -9,7 +10,7 @@ use atoll::model::ids::Key;
 use atoll::model::placement::hashed_part;
 use atoll::model::record::RecordType;
 use atoll::ports::store::{
-    Committer, Completion, Durability, Family, Store, StoreError, StoreView, Visit, WriteSet,
+    Committer, Completion, Durability, Family, Mutation, Store, StoreError, StoreView, Visit, WriteSet,
 };
 use atoll::storage::{ChunkMemory, CommitQueue, FailedWrite, MemoryStore};
 use atoll::wire::keys::digest::{DigestKey, decode_sum, encode_sum};
@@ -23,6 +24,9 @@ use super::site::Site;
 use super::time;
 use crate::dice::Dice;
 use crate::evidence::Moment;
+
+/// In the keys of rows that nobody has written.
+const STRAY: &str = "stray-";
 
 /// How long writes take.
 #[derive(Debug, Clone, Copy)]
@@ -47,6 +51,10 @@ struct State {
     generation_seen: u64,
     /// Rows that were put there by faults.
     stray_rows: u64,
+    /// Those of them that have gone since the process has started.
+    stray_rows_removed: u64,
+    /// Keys of those whose next removal is lost, though the disk says that it was written.
+    stuck_rows: BTreeSet<Vec<u8>>,
 }
 
 /// A node's disk; it outlives the processes.
@@ -115,9 +123,9 @@ impl SimDisk {
         self.chunks.set_full(is_full);
     }
 
-    /// A fault puts a row there that nobody has written: a copy of another one, which the digest of its partition knows of or not. No
-    /// process may run.
-    pub fn add_stray_row(&self, is_in_digest: bool) {
+    /// A fault puts a row there that nobody has written: a copy of another one, which the digest of its partition knows of or not. The
+    /// first removal of one that `is_stuck` has no effect. No process may run.
+    pub fn add_stray_row(&self, is_in_digest: bool, is_stuck: bool) {
         let rows = self.all(Family::Rows);
         let is_register = |key: &RowKey| {
             let record = &key.row.record;
@@ -136,7 +144,7 @@ impl SimDisk {
             state.stray_rows += 1;
             state.stray_rows
         };
-        let key = format!("{{{tag}}}stray-{}-{number}", self.site.node);
+        let key = format!("{{{tag}}}{STRAY}{}-{number}", self.site.node);
         id.record.key = Key::new(&key).expect("it is hardly longer than another one");
         let key = RowKey::encode(partition, &id);
         let mut set = WriteSet::new();
@@ -155,7 +163,37 @@ impl SimDisk {
             self.recorder
                 .event(format_args!("{} has a row that nobody has written", self.site));
             self.recorder.reached("stray row");
+            self.state.lock().stuck_rows.extend(is_stuck.then_some(key));
         }
+    }
+
+    /// How many rows that nobody has written have really gone since the process has started.
+    pub fn stray_rows_removed(&self) -> u64 {
+        self.state.lock().stray_rows_removed
+    }
+
+    /// What the disk makes of a write, if that removes a row that nobody has written.
+    fn removing_stray_rows(&self, sets: &[WriteSet]) -> Option<WriteSet> {
+        let is_stray = |family: Family, key: &[u8]| {
+            family == Family::Rows && key.windows(STRAY.len()).any(|part| part == STRAY.as_bytes())
+        };
+        let all = || sets.iter().flat_map(WriteSet::iter);
+        all().find(|(family, done)| matches!(done, Mutation::Delete { key } if is_stray(*family, key)))?;
+        let (mut state, mut set) = (self.state.lock(), WriteSet::new());
+        for (family, mutation) in all() {
+            match mutation {
+                Mutation::Put { key, value } => set.put(family, key, value),
+                Mutation::DeleteRange { from, to } => set.delete_range(family, from, to),
+                Mutation::Delete { key } if state.stuck_rows.remove(key) => {
+                    self.recorder.reached("removal of a stray row lost");
+                }
+                Mutation::Delete { key } => {
+                    state.stray_rows_removed += u64::from(is_stray(family, key));
+                    set.delete(family, key);
+                }
+            }
+        }
+        Some(set)
     }
 
     /// Nothing is written until then.
@@ -176,7 +214,7 @@ impl SimDisk {
     pub fn crash(&self) -> Leftover {
         let (unsynced, landed, deferred) = {
             let mut state = self.state.lock();
-            state.failure = None;
+            (state.failure, state.stray_rows_removed) = (None, 0);
             let deferred = std::mem::take(&mut state.deferred);
             (state.unsynced.take(), state.landed.take(), deferred)
         };
@@ -292,7 +330,9 @@ impl Store for SimDisk {
     }
 
     fn write(&self, sets: &[WriteSet], durability: Durability) -> Result<(), StoreError> {
-        let result = self.memory.write(sets, durability);
+        let changed = self.removing_stray_rows(sets);
+        let written = changed.as_ref().map_or(sets, std::slice::from_ref);
+        let result = self.memory.write(written, durability);
         // A write may have reopened the store first.
         self.note_reopened();
         match &result {

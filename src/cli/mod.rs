@@ -91,6 +91,9 @@ enum Command {
     Verify(node::VerifyArgs),
     /// Run a relay that gives the links between regions delay, loss and partitions; change a running one
     Wan(lab::wan::WanArgs),
+    /// For drills: change registers in the data folder of a stopped node, as a fault would
+    #[command(hide = true)]
+    Damage(lab::damage::DamageArgs),
     // Clients of running nodes.
     #[command(flatten)]
     Client(ClientCommand),
@@ -126,6 +129,7 @@ fn run(cli: Cli) -> ExitCode {
         },
         Command::Verify(args) => args.run(cli.connection.json),
         Command::Wan(args) => args.run(cli.connection),
+        Command::Damage(args) => args.run(),
         Command::Client(command) => client_command::run(cli.connection, async |context| {
             Box::pin(command.run(context)).await
         }),

@@ -23,8 +23,8 @@ Examples:
   atoll scrub          when each node has read all its rows last, and what it has found
   atoll scrub --now    read them now, and wait for it
 
-Each node reads all its rows again and again ([storage] scrub_interval_ms in regions.toml), and takes the right ones from another region \
-where some have changed on the disk without being written, or where most regions have others; `atoll conflicts` shows what they were. \
+Each node reads all its rows again and again ([storage] scrub_interval_ms in regions.toml), and takes the right ones from another node \
+where some have changed on the disk without being written, or where most nodes of its region, or most regions, have others; `atoll conflicts` shows what they were. \
 Only nodes that --config or --endpoint names are asked. The exit code is 1 if a node does not answer, or has rows that are not right still.")]
 pub(crate) struct ScrubArgs {
     #[command(flatten)]
@@ -89,7 +89,8 @@ fn show(reports: &[Report], was_read: bool, context: &mut Context) -> Result<Out
     let lines: Vec<String> = reports.iter().map(line).collect();
     context.show(&json, &lines.join("\n"))?;
     let is_well = |scrub: &NodeScrub| {
-        scrub.damaged.is_empty() && scrub.undecided.is_empty() && (scrub.ended.is_some() || !was_read)
+        let differs = !scrub.undecided.is_empty() || !scrub.differing_from_leader.is_empty();
+        scrub.damaged.is_empty() && !differs && (scrub.ended.is_some() || !was_read)
     };
     let is_well = |report: &Report| report.result.as_ref().is_ok_and(|(_, scrub)| is_well(scrub));
     Ok(Outcome::from(reports.iter().all(is_well)))
@@ -121,7 +122,7 @@ fn line(report: &Report) -> String {
         (0, true) => "nothing was damaged".to_owned(),
         (repaired, true) => format!("{repaired} damaged places repaired"),
         (repaired, false) => format!(
-            "{repaired} damaged places repaired; rows of partition {} are damaged, and no region that is reached can repair them",
+            "{repaired} damaged places repaired; rows of partition {} are damaged, and no node that is reached can repair them",
             text::ranges(&damaged)
         ),
     };
@@ -132,5 +133,12 @@ fn line(report: &Report) -> String {
             text::ranges(&undecided)
         ),
     };
-    format!("{node}  {ended}; {found}{differs}")
+    let inside = match scrub.differing_from_leader.as_slice() {
+        [] => String::new(),
+        partitions => format!(
+            "; rows of partition {} differ from those of their leader: most nodes of the region settle that, so start those that are away",
+            text::ranges(partitions)
+        ),
+    };
+    format!("{node}  {ended}; {found}{differs}{inside}")
 }

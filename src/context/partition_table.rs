@@ -144,10 +144,10 @@ impl PartitionTable {
         self.changed[usize::from(partition.0)].notify_waiters();
     }
 
-    /// How many partitions do not have the rows of the nodes that lead them in this region.
-    pub fn differing_from_leaders(&self) -> usize {
+    /// The partitions that do not have the rows of the nodes that lead them in this region.
+    pub fn differing_from_leaders(&self) -> Vec<PartitionId> {
         let differs = |partition: &PartitionId| self.read(*partition, |view| view.differs_from_leader);
-        self.ids().filter(differs).count()
+        self.ids().filter(differs).collect()
     }
 
     /// Waits until a partition's view is as wanted; the caller bounds the time.

@@ -1,6 +1,6 @@
 //! Reads all rows of this node again and again, and makes those right that have changed on the disk without having been written
 //! ([`repair`](crate::model::repair)): RocksDB finds blocks that are damaged, but not rows that a fault has written. Then the partition is
-//! [compared](super::compare) with other regions.
+//! [compared](super::compare) with its other copies.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -10,22 +10,20 @@ use tokio::sync::oneshot;
 use tokio::time::timeout;
 
 use crate::context::NodeContext;
-use crate::context::link::Link;
 use crate::maintenance::compare::name_of;
 use crate::model::digest::LeafId;
-use crate::model::ids::{PartitionId, RegionId};
+use crate::model::ids::{NodeId, PartitionId};
 use crate::model::limits;
-use crate::model::repair::{Damage, EncodedRows, Repair, repair};
+use crate::model::mutation::{self, Mutation};
+use crate::model::repair::{Damage, Repair, repair};
 use crate::model::tick::Tick;
-use crate::model::vector::VersionVector;
 use crate::partition::{Maintenance, PartitionHandle, PartitionMessage};
-use crate::peers::error::ConnectionError;
+use crate::peers::ask_rows::ask_compared;
 use crate::ports::blocking::EndedEarly;
 use crate::ports::clock::Clock as _;
 use crate::ports::error_chain;
-use crate::ports::link::LinkError;
 use crate::ports::store::StoreError;
-use crate::replication::ask_rows::{AskRowsError, ask_compared};
+use crate::region::MultiRaft;
 use crate::storage::partition::{ReadError, Scrub, counters_in};
 
 #[derive(Debug, thiserror::Error)]
@@ -46,8 +44,10 @@ impl ScrubError {
     }
 }
 
-/// How often is looked whether something differs from other regions.
+/// How often is looked whether something differs from other copies.
 const LOOK: Duration = Duration::from_secs(1);
+/// How often a round repairs a partition. The second time is for rows that clients have written meanwhile, which leaves their sum wrong.
+const REPAIRS_MAX: usize = 3;
 
 /// When a partition that differs was compared last. Twice as long until the next time: a person may have to decide, and all rows are read.
 #[derive(Default)]
@@ -66,6 +66,8 @@ impl Comparison {
 pub(crate) struct Scrubber {
     pub(super) context: Arc<NodeContext>,
     partitions: Arc<[PartitionHandle]>,
+    /// None in a region of one node.
+    pub(super) groups: Option<Arc<MultiRaft>>,
     /// In which all of them are read once.
     interval: Duration,
 }
@@ -74,11 +76,13 @@ impl Scrubber {
     pub(crate) fn new(
         context: Arc<NodeContext>,
         partitions: Arc<[PartitionHandle]>,
+        groups: Option<Arc<MultiRaft>>,
         interval: Duration,
     ) -> Self {
         Self {
             context,
             partitions,
+            groups,
             interval,
         }
     }
@@ -90,18 +94,19 @@ impl Scrubber {
         loop {
             for partition in self.context.partitions.ids() {
                 self.rest(pause, &mut comparisons).await;
-                let looked = async {
-                    self.look(partition).await?;
-                    self.compare(partition).await
-                };
-                self.note_failure(partition, Box::pin(looked).await);
+                self.scrub(partition).await;
             }
             self.context.scrub().end_round(self.context.clock.now());
         }
     }
 
-    fn note_failure(&self, partition: PartitionId, looked: Result<(), ScrubError>) {
-        if let Err(error) = looked {
+    /// Its own rows first: what is damaged must not vote.
+    async fn scrub(&self, partition: PartitionId) {
+        let looked = async {
+            self.look(partition).await?;
+            self.compare(partition).await
+        };
+        if let Err(error) = Box::pin(looked).await {
             if error.is_damage() {
                 self.context.scrub().note_damaged(partition, 1);
             }
@@ -110,7 +115,7 @@ impl Scrubber {
         }
     }
 
-    /// Pauses until the next partition is due, or somebody does not want to wait. What differs from other regions is compared again
+    /// Pauses until the next partition is due, or somebody does not want to wait. What differs from other copies is scrubbed again
     /// meanwhile.
     async fn rest(&self, pause: Duration, comparisons: &mut BTreeMap<PartitionId, Comparison>) {
         let context = &self.context;
@@ -125,6 +130,7 @@ impl Scrubber {
             let links = links.filter(|link| link.outbound().is_some());
             let mut differing: BTreeSet<PartitionId> = links.flat_map(|link| link.differing()).collect();
             differing.extend(&context.scrub().doubted);
+            differing.extend(context.partitions.differing_from_leaders());
             let now = context.clock.tick();
             // What differs again within a round has not been settled.
             let is_recent = |last: &Comparison| now < last.at.plus(self.interval);
@@ -137,28 +143,62 @@ impl Scrubber {
                         pause: (last.pause * 2).clamp(LOOK, self.interval.max(LOOK)),
                     };
                     context.scrub().doubted.remove(&partition);
-                    self.note_failure(partition, Box::pin(self.compare(partition)).await);
+                    self.scrub(partition).await;
                 }
             }
         }
     }
 
+    /// Reads a partition, and repairs what is damaged. Only what is right when it is read once more counts as repaired.
     async fn look(&self, partition: PartitionId) -> Result<(), ScrubError> {
+        let (context, region) = (&self.context, self.context.identity.region);
+        let mut written: BTreeSet<LeafId> = BTreeSet::new();
+        for repairs in 0..=REPAIRS_MAX {
+            let Some(mut scrub) = self.read(partition).await? else {
+                return Ok(());
+            };
+            let damages = scrub.damages();
+            if repairs == 0 {
+                context.scrub().note_rows(scrub.rows);
+            }
+            if !mutation::is_on(Mutation::RepairUnread) {
+                written.retain(|leaf| damages.iter().all(|damage| damage.leaf != *leaf));
+            }
+            if !written.is_empty() {
+                let leaves = std::mem::take(&mut written).len();
+                tracing::warn!(%region, %partition, leaves, "damaged rows were repaired; the conflict ledger has what they were");
+                context.scrub().note_repaired(leaves);
+            }
+            if !damages.is_empty() && repairs < REPAIRS_MAX {
+                let leaves = damages.len();
+                tracing::error!(%region, %partition, leaves, "rows are not what was written: the disk or a program has changed them; getting them from other nodes");
+                for damages in damages.chunks(limits::COMPARED_LEAVES_MAX) {
+                    scrub = Box::pin(self.repair(partition, scrub, damages.to_vec(), &mut written)).await?;
+                }
+            }
+            if written.is_empty() {
+                context.scrub().note_damaged(partition, damages.len());
+                break;
+            }
+        }
+        Ok(())
+    }
+
+    /// Reads all rows; none where this node does not have them now.
+    async fn read(&self, partition: PartitionId) -> Result<Option<Scrub>, ScrubError> {
         let context = &self.context;
         let held = context.groups.holding_since(partition);
         if held.is_none() {
             // Its copy may be another node's now.
             context.scrub().note_damaged(partition, 0);
-            return Ok(());
+            return Ok(None);
         }
         let store = Arc::clone(&context.store);
-        let mut scrub = context
-            .blocking
-            .run(move || Scrub::open(store.as_ref(), partition))
-            .await??;
+        let open = move || Scrub::open(store.as_ref(), partition);
+        let mut scrub = context.blocking.run(open).await??;
         // Rows that are on their way into their place do not agree yet.
         if context.groups.holding_since(partition) != held {
-            return Ok(());
+            return Ok(None);
         }
         loop {
             let begun = context.clock.tick();
@@ -169,41 +209,23 @@ impl Scrubber {
             let has_more;
             (scrub, has_more) = context.blocking.run(read).await?;
             if !has_more? {
-                break;
+                return Ok(Some(scrub));
             }
             // As long as it has read: clients get at least half of the disk and of a core.
             tokio::time::sleep(context.clock.tick().after(begun)).await;
         }
-        let damages = scrub.damages();
-        context.scrub().note_rows(scrub.rows);
-        let left = if damages.is_empty() {
-            0
-        } else {
-            let (region, leaves) = (context.identity.region, damages.len());
-            tracing::error!(%region, %partition, leaves, "rows are not what was written: the disk or a program has changed them; getting them from other regions");
-            let (mut scrub, mut left) = (scrub, 0);
-            for damages in damages.chunks(limits::COMPARED_LEAVES_MAX) {
-                let damages = damages.to_vec();
-                let unrepaired;
-                (scrub, unrepaired) = Box::pin(self.repair(partition, scrub, damages)).await?;
-                left += unrepaired;
-            }
-            left
-        };
-        context.scrub().note_damaged(partition, left);
-        Ok(())
     }
 
-    /// Answers how many of them could not be made right.
+    /// Gets the right rows from the nodes of this region, or else from other regions. Adds the leaves for which something was written.
     async fn repair(
         &self,
         partition: PartitionId,
         scrub: Scrub,
         mut damages: Vec<Damage>,
-    ) -> Result<(Scrub, usize), ScrubError> {
-        let context = &self.context;
+        written: &mut BTreeSet<LeafId>,
+    ) -> Result<Scrub, ScrubError> {
+        let (context, region) = (&self.context, self.context.identity.region);
         let leaves: BTreeSet<LeafId> = damages.iter().map(|damage| damage.leaf).collect();
-        let had = context.partitions.read(partition, |view| view.vector.clone());
         let is_decided = context.scrub().trusted.is_some();
         let wanted = leaves.clone();
         let read = move || {
@@ -213,31 +235,36 @@ impl Scrubber {
         let (scrub, own) = context.blocking.run(read).await?;
         let own = Arc::new(own?);
         let counters = counters_in(&own);
-        let region = context.identity.region;
-        for link in self.leaders(partition) {
-            let source = link.peer().region;
-            // Where rows are equal, they are the right ones only if nothing of what was here is still on its way there.
-            let source_region = context.peer(&source);
-            let has_all = source_region.is_some_and(|peer| peer.watermark(partition).covers_all(&had));
-            let theirs = match self.rows_of(&link, partition, &leaves, &own).await {
-                Ok((_, theirs)) => theirs,
+        let nodes = self
+            .nodes(partition)
+            .others
+            .into_iter()
+            .map(|node| node.connection);
+        let regions = self.regions(partition).others.into_iter();
+        for connection in nodes
+            .chain(regions.map(|region| region.connection))
+            .collect::<Vec<_>>()
+        {
+            let source = connection.peer().node;
+            let (vector, theirs) = match ask_compared(context, &connection, partition, &leaves, &own).await {
+                Ok(theirs) => theirs,
                 Err(error) => {
                     let error = error_chain(&error);
                     tracing::info!(%region, %partition, %source, %error, "no rows came to repair others with");
                     continue;
                 }
             };
-            let (mut repairs, mut left) = (Vec::new(), Vec::new());
-            for damage in damages {
+            // Where rows are equal, they are the right ones only if nothing of what was here is still on its way there.
+            let has_all = vector.covers_all(&scrub.vector);
+            let repair_of = |damage: &Damage| {
                 let are_right = has_all && (is_decided || !counters.contains_key(&damage.leaf));
-                match repair(damage, &own, &theirs) {
-                    Some(Repair::Sum(_)) if !are_right => left.push(damage),
-                    Some(repair) => repairs.push((damage, repair)),
-                    None => left.push(damage),
-                }
-            }
-            left.extend(self.replace(partition, source, repairs).await);
-            damages = left;
+                let found = repair(*damage, &own, &theirs);
+                let found = found.filter(|found| are_right || !matches!(found, Repair::Sum(_)));
+                Some((damage.leaf, found?))
+            };
+            let repairs = damages.iter().filter_map(repair_of).collect();
+            written.extend(self.replace(partition, source, repairs).await);
+            damages.retain(|damage| !written.contains(&damage.leaf));
             if damages.is_empty() {
                 break;
             }
@@ -246,55 +273,25 @@ impl Scrubber {
             let example = name_of(example);
             tracing::error!(%region, %partition, %example, "a damaged counter may have been added to, and is wrong in all regions then: see `atoll repair --help`");
         }
-        Ok((scrub, damages.len()))
+        Ok(scrub)
     }
 
-    /// Returns what is still damaged.
+    /// Returns the leaves for which that was written.
     async fn replace(
         &self,
         partition: PartitionId,
-        source: RegionId,
-        repairs: Vec<(Damage, Repair)>,
-    ) -> Vec<Damage> {
-        if repairs.is_empty() {
+        source: NodeId,
+        repairs: Vec<(LeafId, Repair)>,
+    ) -> Vec<LeafId> {
+        let (leaves, repairs): (Vec<LeafId>, Vec<Repair>) = repairs.into_iter().unzip();
+        if !leaves.is_empty()
+            && let Err(why) = self.carry_out(partition, Maintenance::Repair(repairs)).await
+        {
+            let region = self.context.identity.region;
+            tracing::warn!(%region, %partition, %source, %why, "damaged rows could not be repaired; trying again in the next round");
             return Vec::new();
         }
-        let region = self.context.identity.region;
-        let (damages, repairs): (Vec<Damage>, Vec<Repair>) = repairs.into_iter().unzip();
-        match self.carry_out(partition, Maintenance::Repair(repairs)).await {
-            Ok(()) => {
-                let leaves = damages.len();
-                tracing::warn!(%region, %partition, %source, leaves, "damaged rows were repaired; the conflict ledger has what they were");
-                self.context.scrub().note_repaired(leaves);
-                Vec::new()
-            }
-            Err(why) => {
-                tracing::warn!(%region, %partition, %why, "damaged rows could not be repaired; trying again in the next round");
-                damages
-            }
-        }
-    }
-
-    /// The links to nodes of other regions that lead the partition there.
-    pub(super) fn leaders(&self, partition: PartitionId) -> Vec<Arc<Link>> {
-        let links = self.context.peers.iter().flat_map(|peer| peer.links());
-        links
-            .filter(|link| link.leads().contains(partition) && link.outbound().is_some())
-            .cloned()
-            .collect()
-    }
-
-    /// The rows of another region in some leaves, where there are these `own` ones, and which changes are in them.
-    pub(super) async fn rows_of(
-        &self,
-        link: &Link,
-        partition: PartitionId,
-        leaves: &BTreeSet<LeafId>,
-        own: &Arc<EncodedRows>,
-    ) -> Result<(VersionVector, EncodedRows), AskRowsError> {
-        let is_down = || ConnectionError::from(LinkError::Failed("the link is down".to_owned()));
-        let connection = link.outbound().ok_or_else(is_down)?;
-        ask_compared(&self.context, &connection, partition, leaves, own).await
+        leaves
     }
 
     /// Has the partition do something to its rows, which is durable then.

@@ -158,21 +158,28 @@ impl Digest {
         self.leaves[usize::from(leaf.0)]
     }
 
-    /// Sums of neighbouring leaves, cut to 64 bits.
+    /// Sums of neighbouring leaves, cut to 64 bits; none where no leaf under it is wanted.
     #[must_use]
-    pub fn sums(&self) -> Vec<u64> {
-        let sum = |leaves: &[DigestSum]| leaves.iter().fold(0, |sum: u128, leaf| sum.wrapping_add(leaf.0));
-        let leaves = self.leaves.chunks(LEAVES_PER_SUM);
-        leaves.map(|leaves| DigestSum(sum(leaves)).short()).collect()
+    pub fn sums(&self, is_wanted: impl Fn(LeafId) -> bool) -> Vec<Option<u64>> {
+        let leaves: Vec<(LeafId, &DigestSum)> = (0..).map(LeafId).zip(&self.leaves).collect();
+        let sum = |leaves: &[(LeafId, &DigestSum)]| {
+            let sum = leaves
+                .iter()
+                .fold(0, |sum: u128, (_, leaf)| sum.wrapping_add(leaf.0));
+            let is_wanted = leaves.iter().any(|(leaf, _)| is_wanted(*leaf));
+            is_wanted.then(|| DigestSum(sum).short())
+        };
+        leaves.chunks(LEAVES_PER_SUM).map(sum).collect()
     }
 
-    /// The leaves, cut to 64 bits, of which another digest has another sum.
+    /// The leaves, cut to 64 bits, under those [`Self::sums`] of another digest that are others here.
     #[must_use]
-    pub fn leaves_beside(&self, sums: &[u64]) -> Vec<(LeafId, u64)> {
-        let own = self.sums();
+    pub fn leaves_beside(&self, sums: &[Option<u64>]) -> Vec<(LeafId, u64)> {
+        let own = self.sums(|_| true);
         let differs = |leaf: &LeafId| {
             let place = usize::from(leaf.0) / LEAVES_PER_SUM;
-            own.get(place) != sums.get(place)
+            sums.get(place)
+                .is_some_and(|sum| sum.is_some() && *sum != own[place])
         };
         let leaves = (0..).map(LeafId).zip(&self.leaves);
         leaves
@@ -301,11 +308,12 @@ mod tests {
         );
         let mut restored = Digest::default();
         assert_eq!(restored.differing_leaves(&digest).collect::<Vec<_>>(), [leaf]);
-        let mut told = digest.leaves_beside(&restored.sums());
+        let mut told = digest.leaves_beside(&restored.sums(|_| true));
         assert_eq!(told.len(), LEAVES_PER_SUM);
         told.retain(|(leaf, sum)| !restored.has(*leaf, *sum));
         assert_eq!(told, [(leaf, sum.short())]);
-        assert!(digest.leaves_beside(&digest.sums()).is_empty());
+        assert!(digest.leaves_beside(&digest.sums(|_| true)).is_empty());
+        assert!(digest.leaves_beside(&restored.sums(|_| false)).is_empty());
         restored.restore_leaf(leaf, sum);
         assert_eq!(restored, digest);
     }

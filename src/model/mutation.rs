@@ -108,6 +108,12 @@ pub enum Mutation {
     JoinRemoved,
     /// Joining rows removes what the other region has never seen.
     JoinUnseen,
+    /// A partition takes the vector of another region before it has its rows.
+    VectorBeforeRows,
+    /// Rows are compared with those of others as if no change were on its way.
+    CompareWithoutMask,
+    /// What was written for a repair counts as repaired, and is not read again.
+    RepairUnread,
     /// A row does not say which chunks it refers to.
     ForgetReferences,
     /// A chunk counts as stored when it is handed to the disk, not when it is safe.
@@ -118,7 +124,7 @@ pub enum Mutation {
 
 impl Mutation {
     /// All of them.
-    pub const ALL: [Self; 55] = [
+    pub const ALL: [Self; 58] = [
         Self::AnswerBeforeSync,
         Self::AcknowledgeOnArrival,
         Self::SkipDependencies,
@@ -171,6 +177,9 @@ impl Mutation {
         Self::VoteAfterDropping,
         Self::JoinRemoved,
         Self::JoinUnseen,
+        Self::VectorBeforeRows,
+        Self::CompareWithoutMask,
+        Self::RepairUnread,
         Self::ForgetReferences,
         Self::AnswerBeforeChunk,
         Self::ForgetPins,

@@ -1,50 +1,59 @@
-//! Rows that differ between regions which have the same changes, and which of them are right.
+//! Rows that differ between copies of a partition which have the same changes, and which of them are right. Copies are those of all
+//! regions, or those of the nodes of one; `Id` names them.
 //!
-//! Rows are a function of the changes (invariant 16), so only a fault of a machine or of Atoll makes them differ. What most regions
-//! have is right. Two regions have no majority: there a person says whose rows are.
+//! Rows are a function of the changes (invariant 16), so only a fault of a machine or of Atoll makes them differ. What most copies
+//! have is right. Two have no majority: there a person says whose rows are.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 
 use crate::model::digest::RowHasher;
-use crate::model::ids::RegionId;
 use crate::model::repair::{EncodedRows, RowRepair};
 
-/// What another region has of the rows that are compared.
+/// What another copy has of the rows that are compared.
 #[derive(Debug, Clone)]
-pub struct OtherRows {
-    /// Which region.
-    pub region: RegionId,
-    /// Its rows.
+pub struct OtherRows<Id> {
+    pub id: Id,
     pub rows: EncodedRows,
-    /// Keys of rows that have changed here since: theirs may differ.
+    /// Keys of rows for which one of both copies has a change that the other lacks: they may differ.
     pub changed: BTreeSet<Bytes>,
 }
 
 /// What comes of a comparison.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Reconciliation {
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Reconciliation<Id> {
     /// What takes the place of own rows.
     pub adopted: Vec<RowRepair>,
     /// Keys of rows of which nobody can tell who is right.
     pub undecided: Vec<Bytes>,
-    /// Regions that have other rows than this one will have.
-    pub differing: BTreeSet<RegionId>,
-    /// Regions that have the same.
-    pub agreeing: BTreeSet<RegionId>,
+    /// Copies that have other rows than this one will have.
+    pub differing: BTreeSet<Id>,
+    /// Copies that have the same.
+    pub agreeing: BTreeSet<Id>,
 }
 
-/// Compares the same part of a partition with `others`, which are those that are heard of so many `regions`. `trusted` is the region whose
+impl<Id> Default for Reconciliation<Id> {
+    fn default() -> Self {
+        Self {
+            adopted: Vec::new(),
+            undecided: Vec::new(),
+            differing: BTreeSet::new(),
+            agreeing: BTreeSet::new(),
+        }
+    }
+}
+
+/// Compares the same part of a partition with `others`, which are those that are heard of so many `copies`. `trusted` is the one whose
 /// rows are right by an operator's word.
 #[must_use]
-pub fn reconcile(
-    own: RegionId,
+pub fn reconcile<Id: Copy + Ord>(
+    own: Id,
     rows: &EncodedRows,
-    others: &[OtherRows],
-    regions: usize,
-    trusted: Option<RegionId>,
-) -> Reconciliation {
+    others: &[OtherRows<Id>],
+    copies: usize,
+    trusted: Option<Id>,
+) -> Reconciliation<Id> {
     let hasher = RowHasher::default();
     let theirs = others.iter().flat_map(|other| other.rows.keys());
     let keys: BTreeSet<&Bytes> = rows.keys().chain(theirs).collect();
@@ -52,14 +61,14 @@ pub fn reconcile(
     for key in keys {
         let mut votes = vec![(own, rows.get(key))];
         let comparable = others.iter().filter(|other| !other.changed.contains(key));
-        votes.extend(comparable.map(|other| (other.region, other.rows.get(key))));
+        votes.extend(comparable.map(|other| (other.id, other.rows.get(key))));
         let (_, before) = votes[0];
         if votes.iter().all(|(_, row)| *row == before) {
             continue;
         }
         let right = match trusted {
-            Some(trusted) => votes.iter().find(|(region, _)| *region == trusted),
-            None => majority(&votes, regions),
+            Some(trusted) => votes.iter().find(|(id, _)| *id == trusted),
+            None => majority(&votes, copies),
         };
         let after = right.map_or(before, |(_, row)| *row);
         if right.is_none() {
@@ -72,30 +81,29 @@ pub fn reconcile(
             });
         }
         let differing = votes.iter().filter(|(_, row)| *row != after);
-        found.differing.extend(differing.map(|(region, _)| *region));
+        found.differing.extend(differing.map(|(id, _)| *id));
     }
     found.differing.remove(&own);
-    let agreeing = others.iter().map(|other| other.region);
-    found.agreeing = agreeing
-        .filter(|region| !found.differing.contains(region))
-        .collect();
+    let agreeing = others.iter().map(|other| other.id);
+    found.agreeing = agreeing.filter(|id| !found.differing.contains(id)).collect();
     found
 }
 
-type Vote<'a> = (RegionId, Option<&'a Bytes>);
+type Vote<'a, Id> = (Id, Option<&'a Bytes>);
 
-/// One of those that have what more than half of all regions have, those that are not heard included.
-fn majority<'a, 'b>(votes: &'b [Vote<'a>], regions: usize) -> Option<&'b Vote<'a>> {
+/// One of those that have what more than half of all copies have, those that are not heard included.
+fn majority<'a, 'b, Id>(votes: &'b [Vote<'a, Id>], copies: usize) -> Option<&'b Vote<'a, Id>> {
     let mut counts: BTreeMap<Option<&Bytes>, usize> = BTreeMap::new();
     for (_, row) in votes {
         *counts.entry(*row).or_default() += 1;
     }
-    votes.iter().find(|(_, row)| counts[row] * 2 > regions)
+    votes.iter().find(|(_, row)| counts[row] * 2 > copies)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::model::ids::RegionId;
 
     fn region(name: &str) -> RegionId {
         name.parse().unwrap()
@@ -111,16 +119,16 @@ mod tests {
         of.iter().map(row).collect()
     }
 
-    fn other(name: &str, of: &[(&'static str, &'static str)]) -> OtherRows {
+    fn other(name: &str, of: &[(&'static str, &'static str)]) -> OtherRows<RegionId> {
         OtherRows {
-            region: region(name),
+            id: region(name),
             rows: rows(of),
             changed: BTreeSet::new(),
         }
     }
 
     /// Keys with the rows that they get.
-    fn adopted(found: &Reconciliation) -> Vec<(&[u8], Option<&[u8]>)> {
+    fn adopted(found: &Reconciliation<RegionId>) -> Vec<(&[u8], Option<&[u8]>)> {
         let adopted = found.adopted.iter();
         adopted
             .map(|repair| (&repair.key[..], repair.row.as_deref()))

@@ -111,7 +111,7 @@ pub struct ScrubProgress {
     pub damaged: BTreeMap<PartitionId, usize>,
     /// Rows that differ between regions, where nobody can tell which are right.
     pub undecided: BTreeMap<PartitionId, Undecided>,
-    /// Of these another region says that its rows differ: they are compared soon.
+    /// Of these another node has other rows, or has refused those of this one: they are scrubbed soon.
     pub doubted: BTreeSet<PartitionId>,
     /// The region whose rows are right where regions differ, by an operator's word, until the rounds under way have ended.
     pub trusted: Option<RegionId>,

@@ -160,10 +160,10 @@ impl Assembly {
         let _ = context.answering.set(answering);
         let peers = joined.peers;
         let mut tasks = None;
-        if let Some(groups) = groups {
+        if let Some(groups) = &groups {
             groups.connect(peers.inside());
-            joined.service.hand_over(Arc::clone(&groups));
-            tasks = Some(GroupTasks::start(&groups));
+            joined.service.hand_over(Arc::clone(groups));
+            tasks = Some(GroupTasks::start(groups));
             groups.catch_up().await;
         }
         connect_regions(&peers, &context, &partitions, shippers);
@@ -173,7 +173,7 @@ impl Assembly {
         let filler = tokio::spawn(filler.run());
         let reclaimer = tokio::spawn(reclaim(Arc::clone(&context)));
         let interval = cluster.storage.scrub_interval;
-        let scrubber = Scrubber::new(Arc::clone(&context), Arc::clone(&partitions), interval);
+        let scrubber = Scrubber::new(Arc::clone(&context), Arc::clone(&partitions), groups, interval);
         let scrubber = tokio::spawn(scrubber.run());
         let objects = tokio::spawn(objects.tend(interval, lifecycle::rules));
         Ok(Self {

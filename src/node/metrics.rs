@@ -270,7 +270,7 @@ fn show_repairs(page: &mut Page, context: &NodeContext) {
         .counter("scrubbed_rows", scrub.rows);
     page.about("Leaves of digests whose rows had changed without being written, and were repaired")
         .counter("repaired_leaves", scrub.repaired);
-    let damaged = scrub.damaged.len() + context.partitions.differing_from_leaders();
+    let damaged = scrub.damaged.len() + context.partitions.differing_from_leaders().len();
     page.about("Partitions with such rows that could not be repaired")
         .gauge("partitions_damaged", damaged);
 }

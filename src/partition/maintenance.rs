@@ -31,6 +31,8 @@ pub enum Maintenance {
     ForgetOutcomes(Vec<AgedOutcome>),
     /// Take over rows that most regions have differently, as was found at this vector; but those that have changed since.
     Adopt(Vec<RowRepair>, VersionVector),
+    /// The same of this node alone, with rows that most nodes of its region have.
+    AdoptAlone(Vec<RowRepair>, VersionVector),
     /// Make rows of this node right that have changed without being written.
     Repair(Vec<Repair>),
 }
@@ -41,7 +43,7 @@ impl Maintenance {
             Self::TakeRows(step) => builder.take_rows(step),
             Self::CutLog(cut) => builder.cut_log(cut),
             Self::ForgetOutcomes(aged) => builder.forget_outcomes(aged, now)?,
-            Self::Adopt(rows, _) => builder.adopt(rows)?,
+            Self::Adopt(rows, _) | Self::AdoptAlone(rows, _) => builder.adopt(rows)?,
             Self::Repair(repairs) => builder.repair(repairs)?,
         }
         Ok(())
@@ -71,7 +73,7 @@ pub(super) struct MaintenanceQueue {
 impl MaintenanceQueue {
     /// Takes the place of what waits of the same kind: nobody waits for that any more.
     pub(super) fn add(&mut self, maintenance: Maintenance, done: Option<WhenTaken>) {
-        if let Maintenance::Repair(_) = maintenance {
+        if let Maintenance::Repair(_) | Maintenance::AdoptAlone(..) = maintenance {
             self.repair = Some((maintenance, done));
             return;
         }
@@ -117,7 +119,7 @@ impl MaintenanceQueue {
             Maintenance::TakeRows(RowsStep::Join) => {
                 check_room(store, state.partition).map_err(|error| error_chain(&error))
             }
-            Maintenance::Adopt(rows, seen) => {
+            Maintenance::Adopt(rows, seen) | Maintenance::AdoptAlone(rows, seen) => {
                 // An equal row does not tell that nothing has happened to it. Without the log nobody knows: the next scrub looks again.
                 let Ok(Some(changed)) = rows_changed(store, state.partition, seen, &state.vector) else {
                     let why = "the log does not tell any more what has changed since they were compared";
@@ -139,14 +141,13 @@ impl PartitionEngine {
         if ended.is_none() && (self.trouble.is_some() || !self.is_idle()) {
             return None;
         }
-        let (repair, done) = self.maintenance.repair.take()?;
-        let built = match ended {
-            None => {
-                let built = self.build(now, |_, builder| repair.add_to(builder, now));
-                built.map_err(|error| error_chain(&error))
-            }
-            Some(why) => Err(why),
-        };
+        let (mut repair, done) = self.maintenance.repair.take()?;
+        let store = self.context.store.as_ref();
+        let checked = ended.map_or_else(|| self.maintenance.check(&mut repair, store, &self.state), Err);
+        let built = checked.and_then(|()| {
+            let built = self.build(now, |_, builder| repair.add_to(builder, now));
+            built.map_err(|error| error_chain(&error))
+        });
         match built {
             Ok(built) => {
                 let waiting = Waiting {

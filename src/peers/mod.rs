@@ -7,18 +7,21 @@
 //!
 //! - `PeerConnection::call`: a short request; many at a time share a stream.
 //! - `question::ask`: a question whose answer may be large, on a stream of its own.
-//! - `streams::open`: a stream for all else, such as commits and rows.
+//! - `ask_rows`, `serve_rows`: digests and rows of a partition, to compare them or to get what no log has.
+//! - `streams::open`: a stream for all else, such as commits.
 //!
 //! The nodes of a region bootstrap it over these connections, so they are there before; those to other regions come when this node has its
 //! partitions.
 
 mod answers;
+pub(crate) mod ask_rows;
 mod connection;
 mod dial;
 pub(crate) mod error;
 mod handshake;
 pub(crate) mod question;
 mod serve;
+pub(crate) mod serve_rows;
 pub(crate) mod service;
 pub(crate) mod streams;
 

@@ -1,6 +1,7 @@
 //! Asking other nodes of the region what this one does not hold or does not lead: who can be asked, and the way to them.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -18,6 +19,7 @@ use crate::model::partition_set::PartitionSet;
 use crate::model::raft::RaftIndex;
 use crate::peers::service::AnswerError;
 use crate::peers::{CallError, PeerConnections, question};
+use crate::ports::link::Connection;
 use crate::region::multi_raft::MultiRaft;
 use crate::wire::group::{Appended, GroupAnswer, GroupRequest};
 
@@ -92,6 +94,11 @@ impl MultiRaft {
     fn connections(&self) -> Result<&PeerConnections, CallError> {
         let starts = || CallError::new("this node starts".to_owned(), false);
         self.connections.get().ok_or_else(starts)
+    }
+
+    /// The connection to another node of the region, for streams; none while it is not reached.
+    pub(crate) fn connection(&self, node: NodeId) -> Option<Arc<dyn Connection>> {
+        self.connections.get()?.connection(node).ok()
     }
 
     /// Asks another node about the group of a partition; of the region's, where it is about none.

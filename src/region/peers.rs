@@ -18,7 +18,7 @@ use crate::model::ids::{NodeId, PartitionCount, PartitionId};
 use crate::peers::error::ConnectionError;
 use crate::peers::service::AnswerError;
 use crate::peers::streams::{exist, next, unexpected};
-use crate::peers::{PeerService, question};
+use crate::peers::{PeerService, question, serve_rows};
 use crate::ports::clock::Clock;
 use crate::ports::error_chain;
 use crate::ports::link::{Connection, FrameReceiver, FrameSender, Stream};
@@ -193,6 +193,11 @@ impl PeerService for RegionPeers {
             Message::Question(asked) => {
                 let answering = async { self.groups()?.answer_call(theirs.node, &asked).await };
                 question::answer(answering, stream).await;
+            }
+            asked @ (Message::AskRows { .. } | Message::AskDigest { .. }) => {
+                if let Some(groups) = self.groups.get() {
+                    serve_rows::serve(&groups.context, theirs.region, asked, &mut stream).await;
+                }
             }
             // A node that has nobody to answer, since it stops or was refused, ends the stream.
             Message::AskBootstrap => {

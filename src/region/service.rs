@@ -106,6 +106,10 @@ impl GroupNetwork for MultiRaft {
             }
             None => self.ask_group(member.node, partition, &request, timeout).await,
         };
+        if answer.is_err() && matches!(request, GroupRequest::Install { .. }) {
+            // Rows that are damaged here are refused each time, until a scrub has found them.
+            self.context.scrub().doubted.insert(partition);
+        }
         let answer = answer.map_err(|error| NoAnswer(error.reason))?;
         if matches!(answer, GroupAnswer::Installed(_)) {
             self.context.groups.counts.snapshots_sent.note();

@@ -28,13 +28,14 @@ use crate::model::replication::naming::{Naming, OwnChanges, decide};
 use crate::model::tick::Tick;
 use crate::model::vector::{Dot, VersionVector};
 use crate::partition::{Maintenance, PartitionHandle, PartitionMessage};
+use crate::peers::ask_rows::{AskRowsError, AskedRows, report_damage, wait_until_made};
 use crate::ports::clock::Clock as _;
 use crate::ports::error_chain;
 use crate::ports::link::Connection;
 use crate::ports::store::Family;
 use crate::replication::ask_regions::Answers;
-use crate::replication::ask_rows::{AskRowsError, AskedRows, wait_until_made};
 use crate::storage::bump_incarnation;
+use crate::storage::partition::SnapshotError;
 use crate::wire::keys::staging::{ChunkKey, Staged};
 
 /// How often is looked whether something is missing.
@@ -345,6 +346,9 @@ impl Filler {
         connection: Arc<dyn Connection>,
     ) -> (PartitionId, Result<(), RegionId>) {
         let filled = self.fill_from(partition, &connection).await;
+        if let Err(FillError::Rows(AskRowsError::Snapshot(SnapshotError::Contradiction(_)))) = filled {
+            report_damage(&connection, partition).await;
+        }
         let region = self.context.identity.region;
         match &filled {
             Ok(rows) => {

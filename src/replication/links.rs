@@ -12,15 +12,16 @@ use crate::context::peer_node::PeerNode;
 use crate::context::peer_region::PeerRegion;
 use crate::partition::PartitionHandle;
 use crate::peers::error::ConnectionError;
+use crate::peers::serve_rows;
 use crate::peers::streams::{next, unexpected};
 use crate::peers::{PeerService, question};
 use crate::ports::clock::Clock as _;
 use crate::ports::error_chain;
 use crate::ports::link::{Connection, Stream};
 use crate::replication::heartbeats::Told;
+use crate::replication::leading;
 use crate::replication::serve_fetch::{self, FetchSpan};
 use crate::replication::shipper::{self, ShipperHandle, ShipperMessage};
-use crate::replication::{leading, serve_rows};
 use crate::wire::messages::{Introduction, Message};
 
 /// What serves the nodes of other regions.
@@ -185,16 +186,9 @@ impl PeerService for Links {
                 let from = self.peer(theirs).link.peer();
                 question::answer(question::execute(context, from, &asked), stream).await;
             }
-            Message::AskRows {
-                partition,
-                snapshot,
-                wanted,
-            } => serve_rows::serve(context, &mut stream, partition, snapshot, wanted).await,
-            Message::AskDigest {
-                partition,
-                sums,
-                has_differed,
-            } => serve_rows::serve_digest(context, &mut stream, partition, sums, has_differed).await,
+            asked @ (Message::AskRows { .. } | Message::AskDigest { .. }) => {
+                serve_rows::serve(context, theirs.region, asked, &mut stream).await;
+            }
             other => return Err(unexpected(&other, "a lane or a question")),
         }
         Ok(())

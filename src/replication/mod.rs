@@ -6,7 +6,6 @@
 //! region asks [`PeerRegion`](crate::context::peer_region::PeerRegion). Must not decide what to get from whom: `model/replication` does.
 
 mod ask_regions;
-pub(crate) mod ask_rows;
 mod digest_alarm;
 mod filler;
 mod heartbeats;
@@ -17,7 +16,6 @@ mod lane;
 mod leading;
 mod links;
 mod serve_fetch;
-mod serve_rows;
 pub mod shipper;
 mod shipping;
 

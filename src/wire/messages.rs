@@ -297,8 +297,8 @@ pub enum Message {
     AskDigest {
         /// Which.
         partition: PartitionId,
-        /// The sums of neighbouring leaves, cut to 64 bits.
-        sums: Vec<u64>,
+        /// The sums of neighbouring leaves, cut to 64 bits; none of those that are not asked about.
+        sums: Vec<Option<u64>>,
         /// The asker has found other rows there. Whoever is asked may be the one who is wrong, and compares them, too.
         has_differed: bool,
     },

@@ -5,11 +5,9 @@ use std::ops::ControlFlow;
 use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
 
-use atoll::model::digest::{DigestSum, RowHasher};
 use atoll::model::rows::Row;
 use atoll::ports::store::{Durability, Family, Store as _, WriteSet};
 use atoll::storage::{RocksConfig, RocksStore};
-use atoll::wire::keys::digest::{DigestKey, decode_sum, encode_sum};
 use atoll::wire::keys::row::RowKey;
 use atoll::wire::values::{decode_row, encode_row};
 
@@ -229,36 +227,13 @@ async fn verify_finds_a_row_that_was_changed_behind_the_nodes_back() {
     verify().expect(0);
 }
 
-/// Changes so many registers on the disk of a node that is stopped, from `right …` to `wrong …`; the digest of their partitions knows of it
-/// or not.
+/// Changes some of the registers `k0` to `k49` on the disk of a node that is stopped; the digest of their partitions knows of it or not.
 fn make_wrong(data: &Path, count: usize, is_in_digest: bool) {
-    let (store, _) = RocksStore::open(data, RocksConfig::default()).unwrap();
-    let (hasher, mut rows) = (RowHasher::default(), Vec::new());
-    store
-        .scan(Family::Rows, &[], &[u8::MAX], &mut |key, row| {
-            let at = row.windows(5).position(|window| window == b"right");
-            rows.extend(at.map(|at| (key.to_vec(), row.to_vec(), at)));
-            ControlFlow::Continue(())
-        })
-        .unwrap();
-    assert!(rows.len() >= count);
-    for (key, right, at) in rows.into_iter().take(count) {
-        let mut wrong = right.clone();
-        wrong[at..at + 5].copy_from_slice(b"wrong");
-        let mut set = WriteSet::new();
-        set.put(Family::Rows, &key, &wrong);
-        if is_in_digest {
-            let (partition, leaf) = (RowKey::decode(&key).unwrap().partition, hasher.leaf(&key));
-            let leaf = DigestKey { partition, leaf }.encode();
-            let sum = decode_sum(&store.get(Family::Meta, &leaf).unwrap().unwrap())
-                .unwrap()
-                .0;
-            let sum = sum.wrapping_sub(hasher.row(&key, &right).0);
-            let sum = DigestSum(sum.wrapping_add(hasher.row(&key, &wrong).0));
-            set.put(Family::Meta, &leaf, &encode_sum(sum));
-        }
-        store.write(&[set], Durability::Synced).unwrap();
-    }
+    let keys: Vec<String> = (0..count).map(|number| format!("k{number}")).collect();
+    let mut arguments = vec!["damage", "--data", data.to_str().unwrap(), "shop"];
+    arguments.extend(keys.iter().map(String::as_str));
+    arguments.extend(is_in_digest.then_some("--with-digest"));
+    atoll(&arguments).expect(0);
 }
 
 /// Raises the only counter on the disk of a node that is stopped.
@@ -326,7 +301,7 @@ async fn a_row_that_has_changed_on_the_disk_is_repaired_from_another_region() {
     eu.start().await;
     cluster.linked().await;
     assert_eq!(eu.add("stock", 1).await, 106);
-    scrubbed(eu, 1, "no region that is reached can repair them").await;
+    scrubbed(eu, 1, "no node that is reached can repair them").await;
     assert_eq!(eu.add("stock", -100).await, 6);
     changed(eu, &["repair", "--from", "us-east"]).await;
     cluster.converged().await;
@@ -376,4 +351,56 @@ async fn a_region_that_differs_takes_the_rows_of_the_others_or_of_the_one_that_i
     ap.start().await;
     cluster.converged().await;
     cluster.stop_and_verify().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_nodes_of_a_region_repair_each_other_whichever_leads() {
+    let cluster = Cluster::builder().regions(1).nodes(3).start().await;
+    for number in 0..50 {
+        cluster
+            .us()
+            .put(&format!("k{number}"), format!("right {number}"))
+            .await;
+    }
+    // So many that the node leads the partitions of some, and follows in others.
+    for (node, is_in_digest) in cluster.nodes().iter().zip([false, true]) {
+        cluster.converged().await;
+        node.stop().await;
+        make_wrong(&node.data(), 12, is_in_digest);
+        node.start().await;
+        scrubbed(node, 0, "12 damaged places repaired").await;
+        for number in 0..12 {
+            let right = format!("right {number}").into_bytes();
+            assert_eq!(node.get(&format!("k{number}")).await, Some(right));
+        }
+    }
+    cluster.converged().await;
+    for node in cluster.nodes() {
+        node.waits_for_state("healthy").await;
+    }
+    cluster.stop_and_verify().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn regions_whose_rows_are_refused_as_damaged_repair_them_at_once() {
+    let cluster = Cluster::of_single_nodes().await;
+    let (us, eu, ap) = (cluster.us(), cluster.eu(), cluster.ap());
+    let keys: Vec<String> = (0..50).map(|number| format!("{{one}}{number}")).collect();
+    for key in &keys {
+        us.put(key, "right").await;
+    }
+    cluster.converged().await;
+    ap.kill();
+    fs::remove_dir_all(ap.data()).unwrap();
+    // The same partition is damaged in both, so that neither can give it.
+    for (region, key) in [us, eu].into_iter().zip(&keys) {
+        region.stop().await;
+        atoll(&["damage", "--data", region.data().to_str().unwrap(), "shop", key]).expect(0);
+        region.start().await;
+    }
+    ap.start().await;
+    ap.waits_for_state("healthy").await;
+    for key in &keys {
+        assert_eq!(ap.get(key).await.unwrap(), b"right");
+    }
 }

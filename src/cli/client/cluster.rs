@@ -94,6 +94,8 @@ pub(crate) struct NodeScrub {
     pub(crate) damaged: Vec<DamagedPartition>,
     /// Rows differ between regions, and nobody knows who is right.
     pub(crate) undecided: Vec<DamagedPartition>,
+    /// Partitions of which the node has other rows than their leader.
+    pub(crate) differing_from_leader: Vec<usize>,
 }
 
 /// In a [`NodeScrub`].

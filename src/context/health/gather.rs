@@ -121,15 +121,15 @@ fn damaged(context: &NodeContext) -> Option<String> {
     let damaged = context.scrub().damaged.len();
     if damaged > 0 {
         return Some(format!(
-            "{damaged} partitions have rows that have changed on the disk without being written, and no region that is reached has given the \
+            "{damaged} partitions have rows that have changed on the disk without being written, and no node that is reached has given the \
              right ones: see `atoll scrub`"
         ));
     }
-    let differing = context.partitions.differing_from_leaders();
+    let differing = context.partitions.differing_from_leaders().len();
     (differing > 0).then(|| {
         format!(
-            "{differing} partitions of this node do not have the rows of the nodes that lead them: replace the node, or the others if they \
-             say the same of it"
+            "{differing} partitions of this node do not have the rows of the nodes that lead them, and no majority of the region has settled \
+             that yet: see `atoll scrub`"
         )
     })
 }

@@ -16,6 +16,7 @@ use crate::model::entry::RowsStep;
 use crate::model::hlc::WallTime;
 use crate::model::ids::PartitionId;
 use crate::model::limits;
+use crate::model::mutation::{self, Mutation};
 use crate::model::partition::PartitionState;
 use crate::model::repair::{EncodedRows, RowsByHash};
 use crate::model::rows::JoinedVectors;
@@ -221,6 +222,9 @@ fn join_staged(store: &dyn Store, partition: PartitionId, join: &StoredJoin) -> 
     let mut usage = read_usage(store, partition)?;
     let mut pairs = Pairs::begin(store, partition)?;
     let source = pairs.source.clone();
+    if mutation::is_on(Mutation::VectorBeforeRows) {
+        state.join(&source);
+    }
     let target = state.vector.clone();
     let vectors = JoinedVectors {
         target: &target,

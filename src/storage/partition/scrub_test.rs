@@ -4,6 +4,8 @@ use std::sync::Arc;
 
 use super::*;
 use crate::model::hlc::WallTime;
+use crate::model::ids::Key;
+use crate::model::placement::hashed_part;
 use crate::model::repair::{Repair, WantedRows, known_rows, repair};
 use crate::model::request::Operation;
 use crate::model::rows::Row;
@@ -13,6 +15,8 @@ use crate::storage::partition::snapshot_test_kit::{
     PARTITION, SNAPSHOT, Write, Writer, all_chunks, place, put,
 };
 use crate::storage::partition::{BuiltEntry, ComingRows, EntryBuilder, SnapshotSource, StoredRows, load};
+use crate::wire::keys::digest::encode_sum;
+use crate::wire::messages::Message;
 
 const NOW: WallTime = WallTime::from_millis(5_000);
 
@@ -134,6 +138,85 @@ fn of_the_rows_that_are_compared_only_those_travel_that_differ() {
     let (key, _) = theirs.last_key_value().unwrap();
     write(there.as_ref(), key, None);
     assert!(ask().is_err(), "rows that are damaged themselves prove nothing");
+}
+
+/// A partition with its share of a million registers of 256 bytes, of which one may be another.
+fn share_of_a_million(has_odd_row: bool) -> Arc<dyn Store> {
+    let store: Arc<dyn Store> = Arc::new(MemoryStore::new());
+    Writer::new(Arc::clone(&store), PARTITION, "us").write(&[put(0, 256)]);
+    let first = scrub(store.as_ref());
+    let (key, row) = all_rows(&first).pop_first().unwrap();
+    let mut id = RowKey::decode(&key).unwrap().row;
+    let tag = hashed_part(id.record.key.as_str()).to_owned();
+    let (mut digest, mut set) = (first.digest, WriteSet::new());
+    for number in 0..1_000_000 / 64 {
+        id.record.key = Key::new(&format!("{{{tag}}}{number:010}")).unwrap();
+        let (key, mut row) = (RowKey::encode(PARTITION, &id), row.to_vec());
+        row[200] ^= u8::from(has_odd_row && number == 0);
+        let exchange = RowExchange {
+            key: &key,
+            before: None,
+            after: Some(&row),
+        };
+        let (partition, (leaf, sum)) = (PARTITION, digest.exchange(&RowHasher::default(), &exchange));
+        set.put(Family::Rows, &key, &row);
+        set.put(
+            Family::Meta,
+            &DigestKey { partition, leaf }.encode(),
+            &encode_sum(sum),
+        );
+    }
+    store.write(&[set], Durability::Synced).unwrap();
+    store
+}
+
+#[test]
+fn one_odd_row_in_a_million_is_found_with_three_round_trips_of_two_kib_together() {
+    let (here, there) = (share_of_a_million(true), share_of_a_million(false));
+    let [own, theirs] = [&here, &there].map(|store| Scrub::open(store.as_ref(), PARTITION).unwrap());
+    let (partition, mut bytes) = (PARTITION, 0);
+    let mut leaves: BTreeSet<LeafId> = (0..1024).map(LeafId).collect();
+    for has_differed in [false, true] {
+        let sums = own.digest.sums(|leaf| leaves.contains(&leaf));
+        let told = theirs.digest.leaves_beside(&sums);
+        let differing = told.iter().filter(|(leaf, sum)| !own.digest.has(*leaf, *sum));
+        leaves = differing.map(|(leaf, _)| *leaf).collect();
+        let asked = Message::AskDigest {
+            partition,
+            sums,
+            has_differed,
+        };
+        let answer = Message::Digest {
+            vector: theirs.vector.clone(),
+            leaves: told,
+        };
+        bytes += asked.encode().len() + answer.encode().len();
+    }
+    let known = known_rows(&own.rows_in(&leaves).unwrap());
+    let wanted = WantedRows {
+        leaves: leaves.clone(),
+        known: known.keys().copied().collect(),
+    };
+    let source = SnapshotSource::open(there.as_ref(), PARTITION, SNAPSHOT).unwrap();
+    let mut coming = ComingRows::new(place(), SNAPSHOT, Some(known));
+    for chunk in all_chunks(&mut source.for_another_region(wanted.clone())) {
+        coming.take(&chunk).unwrap();
+        bytes += Message::AnswerPart(chunk).encode().len();
+    }
+    let snapshot = SNAPSHOT;
+    bytes += Message::AskRows {
+        partition,
+        snapshot,
+        wanted,
+    }
+    .encode()
+    .len();
+    assert_eq!(
+        (leaves.len(), coming.into_compared().1),
+        (1, theirs.rows_in(&leaves).unwrap())
+    );
+    println!("{bytes} bytes, with the row");
+    assert!(bytes <= 2048, "{bytes}");
 }
 
 #[test]

@@ -84,7 +84,7 @@ fn messages() -> Vec<Seed> {
         Message::AnswerEnd(Err("why".to_owned())),
         Message::AskDigest {
             partition: P,
-            sums: vec![7],
+            sums: vec![Some(7), None],
             has_differed: true,
         },
         Message::Digest {

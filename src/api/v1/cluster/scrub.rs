@@ -13,7 +13,7 @@ use crate::model::repair::ScrubProgress;
 use crate::ports::clock::wall_time_text;
 
 /// The scrub of a node: it reads all its rows again and again, repairs those that have changed without being written, and compares them with
-/// those of other regions.
+/// those of other nodes and regions.
 #[derive(Debug, Serialize, ToSchema)]
 pub(crate) struct Scrub {
     /// This region.
@@ -32,6 +32,8 @@ pub(crate) struct Scrub {
     damaged: Vec<Damaged>,
     /// Partitions with rows that other regions have differently, where no majority tells who is right.
     undecided: Vec<Undecided>,
+    /// Partitions of which this node has other rows than the one that leads them in its region.
+    differing_from_leader: Vec<u16>,
 }
 
 /// A partition with damaged rows.
@@ -54,7 +56,9 @@ struct Undecided {
 
 fn scrub(api: &Api, progress: &ScrubProgress) -> Scrub {
     let (damaged, undecided) = (progress.damaged.iter(), progress.undecided.iter());
+    let differing = api.region.context().partitions.differing_from_leaders();
     Scrub {
+        differing_from_leader: differing.iter().map(|partition| partition.0).collect(),
         region: api.region.region().to_string(),
         node: api.region.status().node.to_string(),
         ended: progress.ended_at.map(wall_time_text),

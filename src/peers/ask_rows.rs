@@ -1,4 +1,4 @@
-//! Gets rows of a partition from another region, and looks at them as they come.
+//! Gets rows of a partition from another node, and looks at them as they come.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -48,12 +48,12 @@ pub(crate) enum AskRowsError {
     Unmade(Dot),
 }
 
-/// Asks a node that leads the partition in its region where its digest differs: which changes are in its rows, and the leaves, cut to
+/// Asks a node where its digest differs: which changes are in its rows, and the leaves, cut to
 /// 64 bits, where the sums are others than here. `has_differed`: rows have, when they were compared last.
 pub(crate) async fn ask_digest(
     connection: &Arc<dyn Connection>,
     partition: PartitionId,
-    sums: Vec<u64>,
+    sums: Vec<Option<u64>>,
     has_differed: bool,
 ) -> Result<(VersionVector, Vec<(LeafId, u64)>), AskRowsError> {
     let question = Message::AskDigest {
@@ -73,6 +73,11 @@ pub(crate) async fn ask_digest(
         .unwrap_or(Err(AskRowsError::TimedOut(TIMEOUT)))
 }
 
+/// Tells a node that its rows were no partition: it scrubs that now, and not within the hour. The next attempt shows whether it has heard.
+pub(crate) async fn report_damage(connection: &Arc<dyn Connection>, partition: PartitionId) {
+    let _ = ask_digest(connection, partition, Vec::new(), true).await;
+}
+
 /// Another answer than rows.
 fn no_rows(answer: Message) -> ConnectionError {
     match answer {
@@ -81,7 +86,7 @@ fn no_rows(answer: Message) -> ConnectionError {
     }
 }
 
-/// Asks a node that leads the partition in its region for its rows in some leaves of the digest, and which changes are in them. Only those
+/// Asks a node for its rows in some leaves of the digest, and which changes are in them. Only those
 /// travel that differ from the `own` ones.
 pub(crate) async fn ask_compared(
     context: &NodeContext,
@@ -107,7 +112,7 @@ pub(crate) async fn ask_compared(
 /// Waits until all changes that are in the rows of another region were made, by the word of the regions that make them, as far as these are
 /// heard: that may come later than the rows. What a vector covers counts as known, and would not be taken from whoever makes it later
 /// (decision 0034).
-pub(super) async fn wait_until_made(
+pub(crate) async fn wait_until_made(
     context: &NodeContext,
     source: PeerNode,
     partition: PartitionId,
@@ -142,7 +147,7 @@ pub(crate) struct AskedRows {
 
 impl AskedRows {
     /// Asks a node that leads the partition in its region for all its rows.
-    pub(super) async fn ask(
+    pub(crate) async fn ask(
         context: &NodeContext,
         connection: &Arc<dyn Connection>,
         partition: PartitionId,
@@ -175,7 +180,7 @@ impl AskedRows {
     }
 
     /// The next chunk; none behind the last one: then all of them are rows as of one moment.
-    pub(super) async fn next(&mut self, context: &NodeContext) -> Result<Option<Bytes>, AskRowsError> {
+    pub(crate) async fn next(&mut self, context: &NodeContext) -> Result<Option<Bytes>, AskRowsError> {
         let Some(mut coming) = self.coming.take_if(|coming| !coming.is_whole()) else {
             return Ok(None);
         };
@@ -198,13 +203,13 @@ impl AskedRows {
     }
 
     /// Which changes are in the rows; none before the last chunk.
-    pub(super) fn vector(&self) -> VersionVector {
+    pub(crate) fn vector(&self) -> VersionVector {
         let coming = self.coming.as_ref();
         coming.map_or_else(VersionVector::new, |coming| coming.vector().clone())
     }
 
     /// How many keys have come; 0 before the last chunk.
-    pub(super) fn records(&self) -> u64 {
+    pub(crate) fn records(&self) -> u64 {
         self.coming.as_ref().map_or(0, |coming| coming.records())
     }
 }

@@ -1,0 +1,106 @@
+//! `atoll damage`: changes rows behind the back of a stopped node, as a fault of memory would. For drills and tests of the scrub.
+
+use std::error::Error;
+use std::path::PathBuf;
+use std::process::ExitCode;
+
+use clap::Args;
+
+use crate::cli::args::parse_key;
+use crate::cli::node::fail;
+use crate::model::digest::{DigestSum, RowHasher};
+use crate::model::ids::{Key, Namespace, PartitionId};
+use crate::model::placement::partition_of;
+use crate::model::record::{RecordId, RecordType};
+use crate::model::rows::Row;
+use crate::ports::store::{Durability, Family, Store, WriteSet};
+use crate::storage::{RocksConfig, RocksStore, read};
+use crate::wire::keys::digest::{DigestKey, decode_sum, encode_sum};
+use crate::wire::keys::row::RowKey;
+use crate::wire::values::decode_row;
+
+/// Arguments of `atoll damage`.
+#[derive(Debug, Args)]
+#[command(after_help = "\
+Flips one bit of the first byte of each value, so that `right` becomes `Right`. Never use it on data that you need.
+
+Example:
+  atoll damage --data .atoll/ap-south-1 demo greeting")]
+pub(crate) struct DamageArgs {
+    /// The data folder
+    #[arg(long, value_name = "DIR")]
+    data: PathBuf,
+    /// Make the digest agree with the wrong rows: then only a comparison with other copies finds them
+    #[arg(long)]
+    with_digest: bool,
+    /// The namespace of the registers
+    namespace: Namespace,
+    /// Their keys
+    #[arg(required = true, value_parser = parse_key)]
+    keys: Vec<Key>,
+}
+
+impl DamageArgs {
+    pub(crate) fn run(self) -> ExitCode {
+        self.damage()
+            .map_or_else(|error| fail(&*error), |()| ExitCode::SUCCESS)
+    }
+
+    fn damage(&self) -> Result<(), Box<dyn Error>> {
+        let no_folder = || {
+            format!(
+                "{} is no data folder: name that of a stopped node",
+                self.data.display()
+            )
+        };
+        if !self.data.join("db").is_dir() {
+            return Err(no_folder().into());
+        }
+        let (store, _) = RocksStore::open(&self.data, RocksConfig::default())?;
+        let identity = read(&store, &self.data)?.ok_or_else(no_folder)?;
+        for key in &self.keys {
+            let partition = partition_of(&self.namespace, key, identity.partitions);
+            let set = self.flip(&store, partition, key)?;
+            store.write(&[set], Durability::Synced)?;
+        }
+        Ok(())
+    }
+
+    fn flip(&self, store: &dyn Store, partition: PartitionId, key: &Key) -> Result<WriteSet, Box<dyn Error>> {
+        let missing = || {
+            format!(
+                "this node has no value of {}/{}: name a register that it has",
+                self.namespace,
+                key.as_str()
+            )
+        };
+        let record = RecordId::new(self.namespace.clone(), RecordType::Register, key.clone());
+        let key = RowKey::encode(partition, &record.row());
+        let right = store.get(Family::Rows, &key)?.ok_or_else(missing)?;
+        let at = place_of_value(&right).ok_or_else(missing)?;
+        let mut wrong = right.to_vec();
+        wrong[at] ^= b'a' ^ b'A';
+        let mut set = WriteSet::new();
+        set.put(Family::Rows, &key, &wrong);
+        if self.with_digest {
+            let hasher = RowHasher::default();
+            let leaf = hasher.leaf(&key);
+            let leaf = DigestKey { partition, leaf }.encode();
+            let sum = decode_sum(&store.get(Family::Meta, &leaf)?.ok_or_else(missing)?)?;
+            let sum = sum.0.wrapping_sub(hasher.row(&key, &right).0);
+            let sum = DigestSum(sum.wrapping_add(hasher.row(&key, &wrong).0));
+            set.put(Family::Meta, &leaf, &encode_sum(sum));
+        }
+        Ok(set)
+    }
+}
+
+/// Where the newest value begins in the encoded row of a register; none where it is deleted or empty.
+fn place_of_value(row: &[u8]) -> Option<usize> {
+    let Ok(Row::Register(register)) = decode_row(RecordType::Register, row) else {
+        return None;
+    };
+    let value = &register.versions().last()?.content.as_ref()?.payload;
+    let mut windows = row.windows(value.len().max(1));
+    windows.rposition(|window| window == value)
+}

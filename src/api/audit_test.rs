@@ -15,7 +15,7 @@ use crate::node::NodePorts;
 use crate::node::kit::{ports_on, surface};
 
 /// Ports of a node that has its log in a folder.
-fn ports(data: &Path) -> (NodePorts, Arc<AuditLog>) {
+pub(super) fn ports(data: &Path) -> (NodePorts, Arc<AuditLog>) {
     let node = "us-east-1".parse().unwrap();
     let log = Arc::new(AuditLog::start(data, node, Box::new(|| true)).unwrap());
     let ports = NodePorts {
@@ -31,7 +31,7 @@ async fn start(data: &Path) -> (TestServer, Arc<AuditLog>) {
 }
 
 /// All that was logged so far.
-async fn text(data: &Path, log: &AuditLog) -> String {
+pub(super) async fn text(data: &Path, log: &AuditLog) -> String {
     log.head().await.unwrap();
     let text: Vec<u8> = read_files(data).unwrap().flat_map(Result::unwrap).collect();
     String::from_utf8(text).unwrap()

@@ -1,12 +1,13 @@
 //! `auth.key`: the secret of a cluster, the same on all nodes of all regions. It seals the secrets of clients' keys where they are stored,
 //! signs the records of these keys, which every node can write and none may make up, and the logins of whoever has the file, who is an
-//! admin by that. [`audit`]: the log of what all of them do.
+//! admin by that. [`temporary`]: keys that are made from others. [`audit`]: the log of what all of them do.
 //!
 //! A file holds several versions, each on a line with its number, so that one can take the place of another: the last one serves for what
 //! is new, the others for what was made with them. No text that is made here holds a secret, but where a secret is asked for.
 
 pub mod audit;
 mod key_file;
+pub mod temporary;
 
 use std::path::Path;
 use std::time::{SystemTime, UNIX_EPOCH};
@@ -75,6 +76,8 @@ struct Version {
     signing: hmac::Key,
     comparing: hmac::Key,
     auditing: hmac::Key,
+    issuing: hmac::Key,
+    deriving: hmac::Key,
 }
 
 impl Version {
@@ -90,6 +93,8 @@ impl Version {
             signing: signing("atoll signs logins"),
             comparing: signing("atoll compares secrets of keys"),
             auditing: signing("atoll proves lines of audit logs"),
+            issuing: signing("atoll signs tokens of temporary keys"),
+            deriving: signing("atoll derives secrets of temporary keys"),
         }
     }
 }
@@ -182,6 +187,10 @@ impl AuthKey {
         self.versions().find(|version| version.number == number)
     }
 
+    fn oldest(&self) -> &Version {
+        self.older.first().unwrap_or(&self.newest)
+    }
+
     /// Encrypts a secret of a key, for this key alone.
     pub fn seal(&self, id: AccessKeyId, secret: &str) -> SealedSecret {
         let nonce = random();
@@ -264,7 +273,7 @@ impl AuthKey {
     /// A login that is good from now on, for [`limits::LOGIN_SECONDS`]: its name and, behind a dot, what proves it. Made with the oldest
     /// version: nodes that have not read the newer ones yet know it, too, and can be told to.
     pub fn log_in(&self, now: SystemTime) -> String {
-        let version = self.older.first().unwrap_or(&self.newest);
+        let version = self.oldest();
         let now = now.duration_since(UNIX_EPOCH).unwrap_or_default();
         let end = now.as_secs() + limits::LOGIN_SECONDS;
         let name = format!("{LOGIN}{}-{end}", version.number);

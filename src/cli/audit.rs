@@ -105,6 +105,8 @@ fn describe(line: &Line) -> String {
         (Some(name), None) => format!("{name} ({})", call.who),
         (None, _) => call.who.clone(),
     };
+    let session = call.session.as_ref().map(|session| format!(" as {session}"));
+    let who = who + session.as_deref().unwrap_or_default();
     let address = call.address.map_or("-".to_owned(), |address| address.to_string());
     let resource = Some(call.resource.clone()).filter(|resource| !resource.is_empty());
     let parameters = call.parameters.iter();
@@ -190,6 +192,7 @@ mod tests {
                 who: "0123456789abcdef0123".to_owned(),
                 name: Some("ada".to_owned()),
                 tenant: Some("acme".parse().unwrap()),
+                session: Some("job".to_owned()),
                 address: Some("10.0.0.7".parse().unwrap()),
                 action: "key.create".to_owned(),
                 parameters: [("name", "a\nb"), ("role", "reader")]
@@ -202,7 +205,7 @@ mod tests {
         };
         assert_eq!(
             describe(&line),
-            "2026-11-21T10:08:01.000Z  ada of acme (0123456789abcdef0123)  10.0.0.7  key.create name=a\\nb role=reader  201"
+            "2026-11-21T10:08:01.000Z  ada of acme (0123456789abcdef0123) as job  10.0.0.7  key.create name=a\\nb role=reader  201"
         );
     }
 

@@ -22,7 +22,8 @@ impl NodeContext {
         self.may(&self.asker(principal, grant, context), asked)
     }
 
-    fn asker<'a>(
+    /// Somebody as policies see them now.
+    pub fn asker<'a>(
         &self,
         principal: Principal,
         grant: Option<&'a Grant>,

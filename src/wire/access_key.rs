@@ -13,14 +13,14 @@ use crate::wire::codec::{self, DecodeError};
 
 const FORMAT: u8 = 1;
 
-/// What is in the record of a key.
+/// What is in the record of a key, and in the token of a temporary one.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SignedKey {
     /// The version of `auth.key`.
     pub version: u32,
     /// The proof.
     pub proof: [u8; 32],
-    /// The key, as [`encode`] has written it.
+    /// The key; in a record as [`encode`] has written it.
     pub key: Bytes,
 }
 

@@ -1,5 +1,5 @@
 //! Who may do what over S3: asked once for each request, when its signature was checked and before anything of its body is read. As for all
-//! protocols roles and policies decide (`context/policies.rs`).
+//! protocols roles and policies decide (`context/policies.rs`). The policy of a temporary key is asked here alone: other nodes hear of its parent.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -37,6 +37,20 @@ use crate::model::session::Consistency;
 const ASKED_LATER: [&str; 3] = ["DeleteObjects", "PostObject", "PutObjectTagging"];
 
 impl Call {
+    /// That of the temporary key with which the request is signed.
+    pub(super) fn session_policy(&self) -> Option<&Policy> {
+        self.temporary.get()?.policy.as_ref()
+    }
+
+    fn allows(&self, caller: &Caller, asked: &policy::Asked<'_>, context: &RequestContext) -> bool {
+        let (node, grant) = (self.api.region.context(), Some(&caller.grant));
+        let is_within = |policy| {
+            node.asker(caller.principal, grant, context)
+                .is_within(asked, policy)
+        };
+        node.allows(caller.principal, grant, asked, context) && self.session_policy().is_none_or(is_within)
+    }
+
     fn denied(&self, caller: &Caller, what: &str) -> S3Error {
         // It may be for a page, or for a proxy on the way. Strangers who have a role passed that, and asking again would count them again.
         if caller.principal == Principal::Stranger
@@ -46,7 +60,12 @@ impl Call {
         {
             return of_problem(&refused);
         }
-        let detail = format!("access denied: neither the key nor the policy of the bucket allows {what}");
+        let detail = match self.session_policy() {
+            Some(_) => format!(
+                "access denied: the policy of the temporary key must allow {what}, and the key that it was made with must be allowed that, too"
+            ),
+            None => format!("access denied: neither the key nor the policy of the bucket allows {what}"),
+        };
         error(S3ErrorCode::AccessDenied, detail)
     }
 
@@ -70,10 +89,12 @@ impl Call {
         let node = self.api.region.context();
         let mut context = attempt.context(&self.head);
         let asked = policy::Asked::of(attempt.permission(), attempt.bucket, attempt.key);
-        let is_allowed =
-            |context: &RequestContext| node.allows(caller.principal, Some(&caller.grant), &asked, context);
+        let is_allowed = |context: &RequestContext| self.allows(caller, &asked, context);
         let of_bucket = node.namespaces.policy(attempt.bucket);
-        let mut policies = of_bucket.iter().chain(&caller.grant.policies);
+        let mut policies = of_bucket
+            .iter()
+            .chain(&caller.grant.policies)
+            .chain(self.session_policy());
         let has_acls = node.namespaces.read(attempt.bucket, |known| {
             let bucket = known.bucket.as_ref();
             bucket.is_some_and(|bucket| bucket.takes_acls())
@@ -109,8 +130,7 @@ impl Call {
         context.values.retain(|(key, _)| !is_of_object(key));
         context.values.extend(said_of(found));
         let asked = policy::Asked::of(permission, bucket, Some(key.as_str()));
-        let node = self.api.region.context();
-        match node.allows(caller.principal, Some(&caller.grant), &asked, &context) {
+        match self.allows(caller, &asked, &context) {
             true => Ok(()),
             false => Err(self.denied(caller, &permission.to_string())),
         }
@@ -132,7 +152,7 @@ impl Call {
             let mut context = access::policy_context(&self.head.headers, &self.head.extensions);
             context.values.push((ConditionKey::Prefix, name.to_owned()));
             let listing = policy::Asked::of(Permission::ListBucket, attempt.bucket, None);
-            if node.allows(caller.principal, Some(&caller.grant), &listing, &context)
+            if self.allows(caller, &listing, &context)
                 && let Ok(None) = self.object_now(attempt, name, admission).await
             {
                 return no_such_key();
@@ -170,7 +190,7 @@ impl Call {
     }
 
     /// Who asks, and what they may do. `asker` becomes who that is also where they are refused.
-    fn caller(&self, asker: &mut Principal) -> Result<Caller, S3Error> {
+    pub(super) fn caller(&self, asker: &mut Principal) -> Result<Caller, S3Error> {
         let shown = self.signer.lock().holder.take();
         let Some((id, holder)) = shown else {
             return self.stranger();
@@ -271,12 +291,20 @@ impl Call {
             let names = question.bucket.iter().chain(&question.key);
             let names = names.map(|name| name.replace('%', "%25").replace('/', "%2F"));
             AuditedCall {
-                action: format!("s3.{}", question.operation),
                 resource: names.collect::<Vec<_>>().join("/"),
-                request: self.id.clone(),
-                ..AuditedCall::default()
+                ..self.audited_call(format!("s3.{}", question.operation))
             }
         })
+    }
+
+    /// What the audit log is told of any request.
+    pub(super) fn audited_call(&self, action: String) -> AuditedCall {
+        AuditedCall {
+            action,
+            session: self.temporary.get().map(|key| key.session.clone()),
+            request: self.id.clone(),
+            ..AuditedCall::default()
+        }
     }
 
     /// What the audit log is told of the query: not what proves who has signed it.

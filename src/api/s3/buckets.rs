@@ -188,7 +188,11 @@ pub(super) fn list(call: &Call, input: ListBucketsInput) -> S3Response<ListBucke
         // Whoever has the cluster sees those of tenants, which no path of S3 can name.
         let is_wanted = !name.contains('/') && name.starts_with(&prefix) && *name > *after;
         let asked = policy::Asked::of(Permission::ListAllMyBuckets, namespace, None);
-        (is_wanted && asker.may(&asked, None)).then(|| ListedBucket {
+        let is_within = || {
+            call.session_policy()
+                .is_none_or(|policy| asker.is_within(&asked, policy))
+        };
+        (is_wanted && asker.may(&asked, None) && is_within()).then(|| ListedBucket {
             name: Some(name.to_owned()),
             creation_date: Some(time(bucket.created)),
             bucket_region: bucket.documents.get(LOCATION).cloned(),

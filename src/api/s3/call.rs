@@ -22,6 +22,7 @@ use crate::api::s3::forms::FormFields;
 use crate::api::s3::guard;
 use crate::api::s3::headers::join_repeated;
 use crate::api::s3::permissions::Attempt;
+use crate::auth::temporary::TemporaryKey;
 use crate::context::admissions::Admission;
 use crate::context::errors::RegionError;
 use crate::context::views::{Answer, ObjectView};
@@ -56,6 +57,8 @@ pub(super) struct Call {
     pub(super) id: String,
     pub(super) trace: Option<TraceContext>,
     pub(super) signer: Mutex<Signer>,
+    /// The temporary key that it says to be signed with.
+    pub(super) temporary: OnceLock<TemporaryKey>,
     /// What a form says that the library does not pass on.
     pub(super) form: OnceLock<FormFields>,
     pub(super) asked: OnceLock<Asked>,
@@ -100,6 +103,7 @@ impl Call {
             id,
             trace,
             signer: Mutex::default(),
+            temporary: OnceLock::new(),
             form: OnceLock::new(),
             asked: OnceLock::new(),
             document: OnceLock::new(),

@@ -25,7 +25,7 @@ partitions = 4
 region = [{ id = 'us', node = [{ id = 'us-1', http = 'a:1', quic = 'a:2' }] }]
 ";
 
-const HOST: &str = "a:9";
+pub(super) const HOST: &str = "a:9";
 
 /// What stands in place of the hash of a body that is not signed.
 pub(super) const UNSIGNED: &str = "UNSIGNED-PAYLOAD";
@@ -70,7 +70,7 @@ pub(super) fn sign(secret: &str, scope: &str, text: &str) -> String {
 }
 
 /// Signs a request, which is written in the one way that signatures want.
-fn signature(secret: &str, (now, scope): (&str, &str), request: &str) -> String {
+pub(super) fn signature(secret: &str, (now, scope): (&str, &str), request: &str) -> String {
     let request = digest::digest(&digest::SHA256, request.as_bytes());
     let text = format!(
         "AWS4-HMAC-SHA256\n{now}\n{scope}\n{}",
@@ -80,7 +80,7 @@ fn signature(secret: &str, (now, scope): (&str, &str), request: &str) -> String 
 }
 
 /// A signed address: the method and the address, with what proves from a moment on, for so many seconds, that the holder of a key lets anybody do
-/// that. What is asked there stands as signatures want it, in small letters.
+/// that. What is asked there stands as signatures want it.
 pub(super) fn presigned((id, secret): (&str, &str), target: &str, from: SystemTime, seconds: u32) -> String {
     let (method, address) = target.split_once(' ').unwrap();
     let (path, asked) = address.split_once('?').unwrap_or((address, ""));
@@ -90,7 +90,9 @@ pub(super) fn presigned((id, secret): (&str, &str), target: &str, from: SystemTi
         "X-Amz-Algorithm=AWS4-HMAC-SHA256&X-Amz-Credential={credential}&X-Amz-Date={now}&X-Amz-Expires={seconds}&X-Amz-SignedHeaders=host"
     );
     if !asked.is_empty() {
-        query = format!("{query}&{asked}");
+        let mut pairs: Vec<&str> = query.split('&').chain(asked.split('&')).collect();
+        pairs.sort_by_key(|pair| pair.split('=').next());
+        query = pairs.join("&");
     }
     let request = format!("{method}\n{path}\n{query}\nhost:{HOST}\n\nhost\n{UNSIGNED}");
     let signature = signature(secret, (&now, &scope), &request);

@@ -4,6 +4,7 @@ use axum::body::{Body, to_bytes};
 use axum::http::{HeaderMap, HeaderValue, Response, StatusCode, header};
 
 use crate::api::s3::call::Call;
+use crate::api::s3::sts;
 use crate::model::limits;
 use crate::model::policy::Permission;
 
@@ -33,6 +34,7 @@ pub(super) async fn correct(call: &Call, response: &mut Response<Body>) {
     let document = document.unwrap_or_default();
     let document = String::from_utf8_lossy(&document);
     let corrected = match is_refused {
+        true if sts::is_asked(call) => sts::as_error(&document, status, &call.id),
         true => with_id(&document, &call.id),
         false => without_quotes(&document),
     };

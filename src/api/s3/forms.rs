@@ -79,6 +79,7 @@ pub(super) async fn read(call: &Call) -> S3Result<SemaphorePermit<'_>> {
 pub(super) struct FormFields {
     acl: Option<String>,
     tagging: Option<String>,
+    pub(super) token: Option<String>,
 }
 
 /// The fields of a form.
@@ -151,6 +152,7 @@ impl<'a> Fields<'a> {
         let _ = call.form.set(FormFields {
             acl: value("acl"),
             tagging: value("tagging"),
+            token: value(guard::TOKEN_HEADER),
         });
         let written = self.written().ok_or_else(malformed)?;
         call.body.replace_beginning(self.len, written.into());

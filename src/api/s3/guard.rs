@@ -19,9 +19,11 @@ const ALGORITHM: &str = "AWS4-HMAC-SHA256 ";
 /// How long a signed address may be good, as S3 has it: a week.
 pub(super) const PRESIGNED_SECONDS_MAX: u32 = 7 * 24 * 60 * 60;
 /// Says only what the body is, which is checked against it.
-const HASH_HEADER: &str = "x-amz-content-sha256";
+pub(super) const HASH_HEADER: &str = "x-amz-content-sha256";
 /// Says when a request was signed.
 pub(super) const DATE_HEADER: &str = "x-amz-date";
+/// Has the token of a temporary key. The field of a form is called so, too.
+pub(super) const TOKEN_HEADER: &str = "x-amz-security-token";
 
 /// What a signed address says of its signature and of the framing of a body: these are no headers.
 const NO_HEADERS: [&str; 10] = [
@@ -31,7 +33,7 @@ const NO_HEADERS: [&str; 10] = [
     DATE_HEADER,
     "x-amz-decoded-content-length",
     "x-amz-expires",
-    "x-amz-security-token",
+    TOKEN_HEADER,
     "x-amz-signature",
     "x-amz-signedheaders",
     "x-amz-trailer",

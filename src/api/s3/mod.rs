@@ -5,7 +5,7 @@
 //! ```text
 //! answer ─> guard::check ─> the library ─> auth, access ─> operations ─> buckets, objects, reading, listing, copy, tags, multipart
 //! ```
-//! What the library cannot read as it was signed it gets once more: see `rewriting`.
+//! What the library cannot read as it was signed it gets once more: see `rewriting`. Who asks for a temporary key is answered by `sts`.
 //!
 //! The library is given everything anew for each request, so that an operation finds its `Call` in itself.
 
@@ -38,6 +38,7 @@ mod operations;
 mod permissions;
 mod reading;
 mod rewriting;
+mod sts;
 mod tags;
 
 #[cfg(test)]
@@ -58,6 +59,8 @@ mod objects_test;
 mod sharing_test;
 #[cfg(test)]
 mod signatures_test;
+#[cfg(test)]
+mod sts_test;
 
 use std::convert::Infallible;
 use std::panic::AssertUnwindSafe;
@@ -144,6 +147,9 @@ pub(super) async fn answer(api: Arc<Api>, request: Request) -> Result<Response<B
 async fn respond(call: &Arc<Call>) -> Response<Body> {
     if call.head.method == Method::OPTIONS {
         return cors::preflight(call).unwrap_or_else(errors::response);
+    }
+    if sts::is_asked(call) {
+        return Box::pin(sts::answer(call)).await.unwrap_or_else(errors::response);
     }
     let _room = match prepare(call).await {
         Ok(room) => room,

@@ -12,6 +12,7 @@ use crate::api::s3::buckets_test::guarded_buckets;
 use crate::api::s3::client_test::{
     Client, UNSIGNED, form, presigned, refused, scope_of, send, send_signed, sign, texts,
 };
+use crate::api::s3::guard::TOKEN_HEADER;
 use crate::api::test_client::{REGIONS, TestServer};
 use crate::auth::{STRANGER_ID, STRANGER_SECRET};
 use crate::context::access::AccessRules;
@@ -54,7 +55,7 @@ async fn a_signed_address_is_good_for_what_was_signed() {
 const TAGS: &str = "<Tagging><TagSet><Tag><Key>colour</Key><Value>blue</Value></Tag></TagSet></Tagging>";
 
 /// A form with a file for `photos/up/`, which somebody has signed at a time, and lets anybody send until another one.
-fn signed_form(
+pub(super) fn signed_form(
     (id, secret): (&str, &str),
     [from, until]: [SystemTime; 2],
     fields: &[(&str, &str)],
@@ -62,7 +63,7 @@ fn signed_form(
     let (now, scope) = scope_of(from);
     let credential = format!("{id}/{scope}");
     let algorithm = "AWS4-HMAC-SHA256";
-    let policy = json!({
+    let mut policy = json!({
         "expiration": time_text(until),
         "conditions": [
             {"bucket": "photos"},
@@ -72,6 +73,10 @@ fn signed_form(
             {"x-amz-date": now},
         ],
     });
+    if let Some((name, token)) = fields.iter().find(|(name, _)| *name == TOKEN_HEADER) {
+        let conditions = policy["conditions"].as_array_mut().unwrap();
+        conditions.push(json!(["eq", format!("${name}"), token]));
+    }
     let policy = STANDARD.encode(policy.to_string());
     let signature = sign(secret, &scope, &policy);
     let mut all = vec![

@@ -26,6 +26,9 @@ pub struct Call {
     /// Whose key it is, where it is not one of the cluster. All other names are then those that this tenant has for things.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub tenant: Option<Tenant>,
+    /// What a temporary key was called by whoever made it. `who` is then the key that he made it with.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub session: Option<String>,
     /// Of the client, or of the balancer before it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub address: Option<IpAddr>,
@@ -56,7 +59,8 @@ impl Call {
 
     /// Cuts what strangers may have made long. All parameters together are one text: clients of S3 can send any number of them.
     pub(super) fn shorten(&mut self) {
-        for text in [&mut self.resource].into_iter().chain(&mut self.forwarded_for) {
+        let said = self.forwarded_for.iter_mut().chain(&mut self.session);
+        for text in [&mut self.resource].into_iter().chain(said) {
             cut(text, limits::AUDIT_TEXT_BYTES_MAX);
         }
         let mut left = limits::AUDIT_TEXT_BYTES_MAX;

@@ -40,6 +40,16 @@ pub const REFUSED_KEY_LOG_INTERVAL_MS: u64 = 60_000;
 pub const KEY_OVERLAP_SECONDS_MAX: u64 = 90 * 24 * 60 * 60;
 /// How long the last secret of a key stays good where nobody says: a day.
 pub const KEY_OVERLAP_SECONDS_DEFAULT: u64 = 24 * 60 * 60;
+/// How long a temporary key may last, as AWS has it: twelve hours. None can be revoked by itself.
+pub const TEMPORARY_KEY_SECONDS_MAX: u64 = 12 * 60 * 60;
+/// How long it lasts at least, as AWS has it: clocks of clients may be wrong by as much.
+pub const TEMPORARY_KEY_SECONDS_MIN: u64 = 15 * 60;
+/// How long it lasts where nobody says, as AWS has it.
+pub const TEMPORARY_KEY_SECONDS_DEFAULT: u64 = 60 * 60;
+/// Bytes of its policy, as AWS has it. That is in its token, and proxies take some 8 KB in a header or an address.
+pub const TEMPORARY_KEY_POLICY_BYTES_MAX: usize = 2048;
+/// Bytes of the request for one: such a policy with three bytes for each, and some names. The library of S3 reads no more.
+pub const STS_BODY_BYTES_MAX: usize = 8192;
 
 /// Bytes of one file of the audit log: read as a whole when a node starts, in a tenth of a second.
 pub const AUDIT_FILE_BYTES_MAX: u64 = 64 * 1024 * 1024;

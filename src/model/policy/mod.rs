@@ -153,6 +153,14 @@ impl Asker<'_> {
         by_key == Decision::Allow || (is_let_in && !is_kept_out()) || self.is_listed(asked.permission, bucket)
     }
 
+    /// Whether the policy of a temporary key lets them do it. No bucket makes up for what that leaves out, as it does for the policy of a key.
+    #[must_use]
+    pub fn is_within(&self, asked: &Asked<'_>, policy: &Policy) -> bool {
+        let tenant = self.grant.and_then(|grant| grant.tenant);
+        let question = self.question(asked, tenant.as_ref().map(Tenant::as_str));
+        policy.evaluate(&question) == Decision::Allow
+    }
+
     /// Whether they have no key of the tenant whose bucket it is.
     fn is_outsider(&self, asked: &Asked<'_>) -> bool {
         let (Resource::Namespace(bucket), Principal::Key(_)) = (asked.resource, self.principal) else {

@@ -1,0 +1,259 @@
+//! `AssumeRole` of Amazon's STS, which MinIO and Ceph answer on the port of S3, too: the holder of a key gets a temporary one. The library checks
+//! the signature, and nothing is written. `auth` knows such keys again, and `access` holds them to their policies.
+
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use async_trait::async_trait;
+use axum::http::{Extensions, HeaderMap, HeaderValue, Method, Response, StatusCode, Uri, header};
+use bytes::Bytes;
+use ring::digest::{SHA256, digest};
+use s3s::route::S3Route;
+use s3s::{Body, HttpRequest, S3Error, S3ErrorCode, S3Request, S3Response, S3Result};
+
+use crate::api::audit::Audited;
+use crate::api::s3::call::Call;
+use crate::api::s3::errors::{self, error, of_problem, of_region};
+use crate::api::s3::headers::header_text;
+use crate::api::s3::{bucket_in_host, forms, guard, library};
+use crate::auth::audit::Call as AuditedCall;
+use crate::auth::temporary::{Parent, TemporaryKey};
+use crate::context::admissions::Admissions;
+use crate::model::access::{Principal, Role};
+use crate::model::limits;
+use crate::model::policy::Policy;
+use crate::ports::clock::{Clock as _, wall_time_text};
+use crate::wire::hex;
+
+const XMLNS: &str = "https://sts.amazonaws.com/doc/2011-06-15/";
+/// Clients insist on sending them. There are no roles to choose from: the key says who asks.
+const IGNORED: [&str; 3] = ["Version", "RoleArn", "ExternalId"];
+
+/// Whether a request is for STS: S3 has no POST without a bucket.
+pub(super) fn is_asked(call: &Call) -> bool {
+    let head = &call.head;
+    let bucket = || {
+        bucket_in_host(
+            header_text(&head.headers, header::HOST)?,
+            call.api.settings.s3_domain.as_ref()?,
+        )
+    };
+    head.method == Method::POST && head.uri.path() == "/" && !forms::is_form(head) && bucket().is_none()
+}
+
+/// Answers it.
+pub(super) async fn answer(call: &Arc<Call>) -> S3Result<Response<axum::body::Body>> {
+    let body = signed_body(call).await?;
+    loop {
+        let mut library = library(call);
+        library.set_route(AssumeRole(Arc::clone(call), body.clone()));
+        let request = HttpRequest::from_parts(call.head.clone(), Body::from(body.clone()));
+        let response = library
+            .build()
+            .call(request)
+            .await
+            .map_err(|_| errors::internal())?;
+        if response.status() != StatusCode::FORBIDDEN || !call.signer.lock().try_next() {
+            return Ok(response.map(axum::body::Body::new));
+        }
+    }
+}
+
+/// An error of S3 as clients of STS read it.
+pub(super) fn as_error(document: &str, status: StatusCode, id: &str) -> String {
+    let fault = if status.is_server_error() {
+        "Receiver"
+    } else {
+        "Sender"
+    };
+    let begin = format!("<ErrorResponse xmlns=\"{XMLNS}\"><Error><Type>{fault}</Type>");
+    let end = format!("</Error><RequestId>{id}</RequestId></ErrorResponse>");
+    document.replace("<Error>", &begin).replace("</Error>", &end)
+}
+
+/// Reads the body, and refuses a signature that would not cover it: somebody could take the policy out.
+async fn signed_body(call: &Call) -> S3Result<Bytes> {
+    guard::check(&call.head)?;
+    // Nobody knows yet who asks, and it is smaller than a head may be.
+    let admission = Admissions::default().admit(0, None).map_err(of_region)?;
+    let body = call.body.read(&admission, limits::STS_BODY_BYTES_MAX).await;
+    let body = body.map_err(|failed| match failed.code() {
+        S3ErrorCode::EntityTooLarge => policy_too_large(),
+        _ => failed,
+    })?;
+    let (headers, hash) = (&call.head.headers, hex::encode(digest(&SHA256, &body).as_ref()));
+    // Without this header the library signs the hash of the body.
+    let is_covered = headers
+        .get(guard::HASH_HEADER)
+        .is_none_or(|said| said.as_bytes() == hash.as_bytes());
+    if !is_covered || !headers.contains_key(header::AUTHORIZATION) {
+        return Err(not_signed());
+    }
+    Ok(body)
+}
+
+/// Takes over from the library when it has checked the signature.
+struct AssumeRole(Arc<Call>, Bytes);
+
+#[async_trait]
+impl S3Route for AssumeRole {
+    fn is_match(&self, _: &Method, _: &Uri, _: &HeaderMap, _: &mut Extensions) -> bool {
+        true
+    }
+
+    async fn call(&self, request: S3Request<Body>) -> S3Result<S3Response<Body>> {
+        let Self(call, body) = self;
+        let mut asker = Principal::Stranger;
+        let key = call.caller(&mut asker).and_then(|_| {
+            let signed = request.credentials.as_ref();
+            let signed = signed.filter(|_| request.service.as_deref() == Some("sts"));
+            let secret = signed.ok_or_else(not_signed)?.secret_key.expose();
+            let parent = match asker {
+                Principal::Key(id) => Some(Parent::new(id, secret)),
+                _ => None,
+            };
+            wanted(call, parent, body)
+        });
+        audit(call, asker, key.as_ref().ok()).await?;
+        let mut response = S3Response::new(Body::from(issued(call, &key?)));
+        response
+            .headers
+            .insert(header::CONTENT_TYPE, HeaderValue::from_static("text/xml"));
+        Ok(response)
+    }
+}
+
+/// The key that a request asks for.
+fn wanted(call: &Call, parent: Option<Parent>, body: &[u8]) -> S3Result<TemporaryKey> {
+    if call.temporary.get().is_some() {
+        let detail = "a temporary key makes no other one, which could last longer or do more: sign with the key that it was made with";
+        return Err(error(S3ErrorCode::AccessDenied, detail));
+    }
+    let mut parameters = parameters(call.head.uri.query().unwrap_or_default(), body)?;
+    if parameters.remove("Action").as_deref() != Some("AssumeRole") {
+        return Err(refused(
+            "InvalidAction",
+            "of STS there is only AssumeRole: send Action=AssumeRole",
+        ));
+    }
+    let (least, most) = (
+        limits::TEMPORARY_KEY_SECONDS_MIN,
+        limits::TEMPORARY_KEY_SECONDS_MAX,
+    );
+    let seconds = parameters.remove("DurationSeconds");
+    let seconds = seconds.map_or(Some(limits::TEMPORARY_KEY_SECONDS_DEFAULT), |text| {
+        text.parse().ok()
+    });
+    let seconds = seconds.filter(|seconds| (least..=most).contains(seconds));
+    let seconds =
+        seconds.ok_or_else(|| invalid(format!("DurationSeconds must be a number from {least} to {most}")))?;
+    // MinIO's clients send none.
+    let session = parameters
+        .remove("RoleSessionName")
+        .unwrap_or_else(|| "unnamed".to_owned());
+    let is_letter = |byte: u8| byte.is_ascii_alphanumeric() || b"_+=,.@-".contains(&byte);
+    let most = limits::ACCESS_KEY_NAME_BYTES_MAX;
+    if !(1..=most).contains(&session.len()) || !session.bytes().all(is_letter) {
+        return Err(invalid(format!(
+            "RoleSessionName must have 1 to {most} letters, digits or _+=,.@-"
+        )));
+    }
+    let policy = parameters.remove("Policy").as_deref().map(policy).transpose()?;
+    // It may be meant to take rights away. SDKs send a list that is empty as a name without a value.
+    parameters.retain(|name, value| !value.is_empty() && !IGNORED.contains(&name.as_str()));
+    if let Some(name) = parameters.keys().next() {
+        return Err(invalid(format!(
+            "there is no parameter {name:?} here: leave it out, and say in Policy what the key may do"
+        )));
+    }
+    let now = call.api.region.context().clock.now();
+    Ok(TemporaryKey {
+        parent,
+        session,
+        until: now.plus(Duration::from_secs(seconds)),
+        policy,
+    })
+}
+
+/// Those of the query and of the body: both are signed, and a policy counts wherever it stands.
+fn parameters(query: &str, body: &[u8]) -> S3Result<BTreeMap<String, String>> {
+    let (body, mut parameters) = (String::from_utf8_lossy(body), BTreeMap::new());
+    for pair in query
+        .split('&')
+        .chain(body.split('&'))
+        .filter(|pair| !pair.is_empty())
+    {
+        let (name, value) = pair.split_once('=').unwrap_or((pair, ""));
+        let (name, value) = (guard::decoded(name), guard::decoded(value));
+        if parameters.insert(name.to_string(), value.into_owned()).is_some() {
+            return Err(invalid(format!(
+                "the parameter {name:?} is there twice: send it once"
+            )));
+        }
+    }
+    Ok(parameters)
+}
+
+fn policy(text: &str) -> S3Result<Policy> {
+    // `>`: exactly the limit is allowed.
+    if text.len() > limits::TEMPORARY_KEY_POLICY_BYTES_MAX {
+        return Err(policy_too_large());
+    }
+    Policy::of_key(text)
+        .map_err(|wrong| refused("MalformedPolicyDocument", format!("correct the policy: {wrong}")))
+}
+
+/// It is logged as requests for data are: every reader may ask as often as he likes, and must not fill the log.
+async fn audit(call: &Call, asker: Principal, key: Option<&TemporaryKey>) -> S3Result<()> {
+    let from = (&call.head.headers, call.head.extensions.get::<IpAddr>().copied());
+    let mut audited = Audited::new(&call.api, from, asker, (Role::Reader, false), || AuditedCall {
+        resource: key.map(|key| key.session.clone()).unwrap_or_default(),
+        ..call.audited_call("sts.AssumeRole".to_owned())
+    });
+    if let (Some(audited), Some(key)) = (&mut audited, key) {
+        let until = wall_time_text(key.until);
+        let begun = audited.begin(&call.api, &[("until", until.as_str())]).await;
+        begun.map_err(|problem| of_problem(&problem))?;
+    }
+    *call.audited.lock() = audited;
+    Ok(())
+}
+
+/// The answer. Nothing in it has letters that XML would want escaped.
+fn issued(call: &Call, key: &TemporaryKey) -> String {
+    let made = key.issue(call.api.region.context().access.rules.auth_key.as_deref());
+    format!(
+        "<AssumeRoleResponse xmlns=\"{XMLNS}\"><AssumeRoleResult><Credentials>\
+         <AccessKeyId>{}</AccessKeyId><SecretAccessKey>{}</SecretAccessKey>\
+         <SessionToken>{}</SessionToken><Expiration>{}</Expiration></Credentials></AssumeRoleResult>\
+         <ResponseMetadata><RequestId>{}</RequestId></ResponseMetadata></AssumeRoleResponse>",
+        made.id,
+        made.secret,
+        made.token,
+        wall_time_text(key.until),
+        call.id
+    )
+}
+
+fn refused(code: &str, detail: impl Into<String>) -> S3Error {
+    errors::other(code, StatusCode::BAD_REQUEST, detail)
+}
+
+fn invalid(detail: String) -> S3Error {
+    refused("ValidationError", detail)
+}
+
+fn policy_too_large() -> S3Error {
+    let most = limits::TEMPORARY_KEY_POLICY_BYTES_MAX;
+    let detail = format!(
+        "the policy may have {most} bytes, since it goes with each request: leave out spaces, or use wildcards"
+    );
+    refused("PackedPolicyTooLarge", detail)
+}
+
+fn not_signed() -> S3Error {
+    let detail = "of STS there is only AssumeRole, which takes a key: sign it in the header Authorization, for the service sts, with the hash of its body";
+    error(S3ErrorCode::AccessDenied, detail)
+}

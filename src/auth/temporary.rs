@@ -1,0 +1,207 @@
+//! Temporary keys (decision 0044). None is stored: its token says all about it, and its id and secret follow from the token and `auth.key`. So
+//! every node knows it at once. The token is signed and not encrypted, and must hold no secret.
+
+use std::sync::LazyLock;
+
+use base64::Engine as _;
+use base64::engine::general_purpose::URL_SAFE_NO_PAD;
+use ring::hmac;
+use serde::{Deserialize, Serialize};
+
+use crate::auth::{AuthKey, STRANGER_SECRET, Version};
+use crate::model::access::AccessKeyId;
+use crate::model::hlc::WallTime;
+use crate::model::limits;
+use crate::model::policy::Policy;
+use crate::wire::access_key::SignedKey;
+use crate::wire::{codec, hex};
+
+/// What the id of a temporary key begins with. That of no other key does.
+pub const ID_PREFIX: &str = "temp";
+const FORMAT: u8 = 1;
+
+/// Stands in for `auth.key` where a node has none. Anybody can sign with it, and gets no more than strangers have. No file has a version 0.
+static OF_STRANGERS: LazyLock<Version> = LazyLock::new(|| Version::new(0, STRANGER_SECRET.as_bytes()));
+
+/// What a token says. It gives no rights: those are the parent's, as they are at each request.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct TemporaryKey {
+    /// None where a stranger has made it, at a node that knows no keys.
+    pub parent: Option<Parent>,
+    /// What the audit log calls it.
+    pub session: String,
+    /// From then on it is refused.
+    pub until: WallTime,
+    /// It may do only what this allows, too.
+    pub policy: Option<Policy>,
+}
+
+/// The key that a temporary one was made with.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Parent {
+    /// Its id.
+    pub id: AccessKeyId,
+    /// Which of its secrets: what a thief has made with one must end when that is rotated away.
+    secret_hash: [u8; 32],
+}
+
+/// What the holder of a temporary key gets.
+pub struct Credentials {
+    /// The access key id.
+    pub id: String,
+    /// The secret access key.
+    pub secret: String,
+    /// Goes with each request.
+    pub token: String,
+}
+
+/// Why a token does not count.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+pub enum TokenError {
+    #[error(
+        "the session token was not made for this access key id, or not with the auth.key of this node: send all three that AssumeRole has given, or no token with a key that is not temporary"
+    )]
+    Unknown,
+    #[error("the temporary key has expired: get another one with AssumeRole")]
+    Expired,
+    #[error(
+        "the temporary key would last for longer than any may: check the clock of the node that has made it"
+    )]
+    TooLong,
+}
+
+impl TemporaryKey {
+    /// Signs it with the oldest version of `auth.key`, which nodes know that have not read the newer ones yet.
+    pub fn issue(&self, auth_key: Option<&AuthKey>) -> Credentials {
+        let version = auth_key.map_or(&*OF_STRANGERS, AuthKey::oldest);
+        let key = codec::encode_versioned(FORMAT, self);
+        let proof = hmac::sign(&version.issuing, &key);
+        let signed = SignedKey {
+            version: version.number,
+            proof: proof.as_ref().try_into().expect("SHA-256 has 32 bytes"),
+            key: key.into(),
+        };
+        Credentials {
+            id: id_of(&signed),
+            secret: secret_of(version, &signed),
+            token: URL_SAFE_NO_PAD.encode(signed.encode()),
+        }
+    }
+
+    /// The key that an id and a token stand for, and its secret. Whether its parent still counts is not looked at.
+    pub fn read(
+        auth_key: Option<&AuthKey>,
+        (id, token): (&str, &str),
+        now: WallTime,
+    ) -> Result<(Self, String), TokenError> {
+        let bytes = URL_SAFE_NO_PAD.decode(token).map_err(|_| TokenError::Unknown)?;
+        let signed = SignedKey::decode(&bytes).map_err(|_| TokenError::Unknown)?;
+        let version = auth_key.map_or(Some(&*OF_STRANGERS), |key| key.version(signed.version));
+        let version = version.filter(|_| id == id_of(&signed));
+        let version = version.ok_or(TokenError::Unknown)?;
+        hmac::verify(&version.issuing, &signed.key, &signed.proof).map_err(|_| TokenError::Unknown)?;
+        let key: Self =
+            codec::decode_versioned("a token", FORMAT, &signed.key).map_err(|_| TokenError::Unknown)?;
+        // `<=`: at its end it is over.
+        if key.until <= now {
+            return Err(TokenError::Expired);
+        }
+        // Twice: clocks differ. One that is a year ahead must not make keys for a year.
+        if key.until.millis_since(now) > 2 * 1000 * limits::TEMPORARY_KEY_SECONDS_MAX {
+            return Err(TokenError::TooLong);
+        }
+        Ok((key, secret_of(version, &signed)))
+    }
+}
+
+impl Parent {
+    /// A key with one of its secrets. That has 256 random bits, so its hash tells nothing.
+    pub fn new(id: AccessKeyId, secret: &str) -> Self {
+        let secret_hash = blake3::derive_key("atoll names the secret of a parent key", secret.as_bytes());
+        Self { id, secret_hash }
+    }
+}
+
+/// As long as the ids of other keys.
+fn id_of(signed: &SignedKey) -> String {
+    format!("{ID_PREFIX}{}", hex::encode(&signed.proof[..8]))
+}
+
+fn secret_of(version: &Version, signed: &SignedKey) -> String {
+    URL_SAFE_NO_PAD.encode(hmac::sign(&version.deriving, &signed.key))
+}
+
+#[cfg(test)]
+mod tests {
+    use std::path::Path;
+
+    use super::*;
+    use crate::auth::key_file::new_line;
+    use crate::auth::new_key_id;
+
+    const END_MS: u64 = 1_800_000_000_000;
+
+    fn auth_key(text: &str) -> AuthKey {
+        AuthKey::parse(Path::new("auth.key"), text).unwrap()
+    }
+
+    fn temporary() -> TemporaryKey {
+        TemporaryKey {
+            parent: Some(Parent::new(new_key_id(), "secret")),
+            session: "job".to_owned(),
+            until: WallTime::from_millis(END_MS),
+            policy: None,
+        }
+    }
+
+    fn read(auth_key: Option<&AuthKey>, made: &Credentials, now_ms: u64) -> Result<String, TokenError> {
+        let read = TemporaryKey::read(auth_key, (&made.id, &made.token), WallTime::from_millis(now_ms));
+        read.map(|(_, secret)| secret)
+    }
+
+    #[test]
+    fn a_token_counts_until_its_end_where_its_version_of_the_file_is_known() {
+        let (one, two) = (new_line(1), new_line(2));
+        let [old, both, new, other] =
+            [&one, &format!("{one}{two}"), &two, &new_line(1)].map(|text| auth_key(text));
+        let made = temporary().issue(Some(&both));
+        for (auth_key, now_ms, expected) in [
+            (Some(&both), END_MS - 1, Ok(())),
+            (Some(&old), END_MS - 1, Ok(())),
+            (Some(&both), END_MS, Err(TokenError::Expired)),
+            (Some(&both), 0, Err(TokenError::TooLong)),
+            (Some(&new), END_MS - 1, Err(TokenError::Unknown)),
+            (Some(&other), END_MS - 1, Err(TokenError::Unknown)),
+            (None, END_MS - 1, Err(TokenError::Unknown)),
+        ] {
+            assert_eq!(
+                read(auth_key, &made, now_ms),
+                expected.map(|()| made.secret.clone())
+            );
+        }
+    }
+
+    #[test]
+    fn nobody_changes_or_makes_a_token_without_the_file() {
+        let auth_key = auth_key(&new_line(1));
+        let mut made = temporary().issue(Some(&auth_key));
+        let bytes = URL_SAFE_NO_PAD.decode(&made.token).unwrap();
+        let secret = URL_SAFE_NO_PAD.decode(&made.secret).unwrap();
+        assert!(!bytes.windows(secret.len()).any(|window| window == secret));
+        for place in 0..bytes.len() {
+            let mut changed = bytes.clone();
+            changed[place] ^= 1;
+            made.token = URL_SAFE_NO_PAD.encode(changed);
+            assert_eq!(
+                read(Some(&auth_key), &made, END_MS - 1),
+                Err(TokenError::Unknown),
+                "{place}"
+            );
+        }
+        let of_stranger = temporary().issue(None);
+        assert_eq!(
+            read(Some(&auth_key), &of_stranger, END_MS - 1),
+            Err(TokenError::Unknown)
+        );
+    }
+}

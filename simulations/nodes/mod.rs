@@ -197,8 +197,17 @@ impl NodeOperator {
             let context = world.context(*site);
             context.is_some_and(|context| context.groups.expelled().is_none())
         };
-        let unaware = removed.into_iter().find(is_unaware);
-        unaware.map(|site| format!("{site} was removed and does not know it"))
+        let unaware = removed.into_iter().find(is_unaware)?;
+        // All that its file names have left since, so it has nobody to ask: it is stopped, as the manual says.
+        let members = world.members_of(unaware.region);
+        let names_none = |file: Arc<ClusterConfig>| members.iter().all(|site| file.node(&site.node).is_err());
+        let mut operators = self.operators.iter_mut();
+        if world.configuration(unaware).is_some_and(names_none)
+            && let Some(operator) = operators.find(|operator| operator.region == unaware.region)
+        {
+            operator.steps.push_back(Step::Retire(unaware));
+        }
+        Some(format!("{unaware} was removed and does not know it"))
     }
 
     // --- the file

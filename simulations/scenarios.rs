@@ -20,7 +20,7 @@ struct Scenario {
     must_reach: &'static [&'static str],
 }
 
-const SCENARIOS: [Scenario; 18] = [
+const SCENARIOS: [Scenario; 19] = [
     Scenario {
         name: "a-day-apart",
         about: "a region is cut off for 24 hours under load: queues and memory stay bounded, then all converge",
@@ -98,6 +98,12 @@ const SCENARIOS: [Scenario; 18] = [
         about: "seed 277 of three nodes: all nodes lose power before they have applied that a namespace is written at its home",
         mix: || drawn(277, 3),
         must_reach: &["partition led anew"],
+    },
+    Scenario {
+        name: "a-later-vote-that-nobody-hears",
+        about: "seed 988 of three nodes: a node is removed, and the lease needs a follower that has stood in a later term",
+        mix: || drawn(988, 3),
+        must_reach: &["node removed"],
     },
     Scenario {
         name: "a-follower-that-forgets",

@@ -159,6 +159,8 @@ async fn stand(raft: Arc<MultiRaft>, group: Group) {
 /// itself, it steps down, so that somebody is elected who has some.
 async fn confirm(raft: Arc<MultiRaft>, group: Group) {
     let partition = group.partition();
+    // A read hears only the first majority that answers. The lease may need the slowest, too: one that is to stay a voter.
+    group.tell_again().await;
     // An error means that no majority has answered: there is nobody to be elected by either.
     if group.read_index().await.is_ok()
         && raft.has_yielded(partition)

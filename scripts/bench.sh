@@ -359,11 +359,14 @@ measure_resync() {
 
 # measure_scrub PROCESS: what an idle node takes, with one round of the scrub in each hour.
 measure_scrub() {
-  local before idle round
+  local before idle round turn
   wait_until_calm
-  before=$(ticks "$1")
-  sleep "$((seconds * 2))"
-  idle=$(compute "($(ticks "$1") - $before) / ($seconds * 2)")
+  # The scrub reads a partition about once a minute. That is counted below, so the turn into which it falls must not count here.
+  idle=$(for turn in 1 2 3; do
+    before=$(ticks "$1")
+    sleep "$seconds"
+    compute "($(ticks "$1") - $before) / $seconds"
+  done | median)
   # It reads the rest of the round under way, which has hardly begun, and another one.
   before=$(ticks "$1")
   "$atoll" scrub --now --endpoint "$one" >/dev/null

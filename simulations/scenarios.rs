@@ -20,7 +20,7 @@ struct Scenario {
     must_reach: &'static [&'static str],
 }
 
-const SCENARIOS: [Scenario; 19] = [
+const SCENARIOS: [Scenario; 20] = [
     Scenario {
         name: "a-day-apart",
         about: "a region is cut off for 24 hours under load: queues and memory stay bounded, then all converge",
@@ -98,6 +98,12 @@ const SCENARIOS: [Scenario; 19] = [
         about: "seed 277 of three nodes: all nodes lose power before they have applied that a namespace is written at its home",
         mix: || drawn(277, 3),
         must_reach: &["partition led anew"],
+    },
+    Scenario {
+        name: "a-write-of-an-earlier-incarnation",
+        about: "seed 6667: a write at global_quorum is repeated after a crash, and the new incarnation has written nothing yet",
+        mix: || drawn(6667, 1),
+        must_reach: &[],
     },
     Scenario {
         name: "a-later-vote-that-nobody-hears",

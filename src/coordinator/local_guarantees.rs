@@ -399,14 +399,21 @@ impl LocalRegion {
         }
         let own = context.name.replica();
         for partition in self.partitions_of(scope) {
-            let seq = context.partitions.read(partition, |view| view.vector.get(&own));
+            let mut last: Vec<Dot> = context.partitions.read(partition, |view| {
+                let made_here = |change: &Dot| change.replica.region == own.region;
+                view.vector.iter().filter(made_here).collect()
+            });
+            // A change of this incarnation depends on those of earlier ones. Without one, a write that is repeated is theirs.
+            if last.iter().any(|change| change.replica == own) {
+                last.retain(|change| change.replica == own);
+            }
             loop {
                 let mut acknowledged = std::pin::pin!(context.acknowledged.notified());
                 // Before the look: an acknowledgement after it is not missed.
                 acknowledged.as_mut().enable();
-                let change = Dot { replica: own, seq };
-                let count = 1 + peer_region::count_with(&context.peers, partition, &change);
-                if count >= peer_region::majority(&context.peers) {
+                let count = |change| 1 + peer_region::count_with(&context.peers, partition, change);
+                let majority = peer_region::majority(&context.peers);
+                if last.iter().all(|change| count(change) >= majority) {
                     break;
                 }
                 acknowledged.await;

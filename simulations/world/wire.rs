@@ -205,13 +205,17 @@ impl Wire {
     }
 
     fn close(&self, side: usize, code: CloseCode, reason: &str) {
+        // Before dice are thrown: a process that is gone drops its connections in an order that depends on what has run before this seed.
+        if self.lock().ends[side].is_gone {
+            return;
+        }
         let (now, other) = (time::now(), 1 - side);
         let (travel, _) = self.fabric.travel(&self.towards[other], 100);
         let is_cut = self.is_cut_towards(other);
         {
             let mut state = self.lock();
             let own = &mut state.ends[side];
-            if own.is_gone || own.ended.is_some() {
+            if own.ended.is_some() {
                 return;
             }
             let reason = reason.to_owned();

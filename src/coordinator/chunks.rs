@@ -212,6 +212,7 @@ impl LocalRegion {
                     sleep(LATE).await;
                 };
                 tokio::select! {
+                    biased;
                     // Nobody may be waiting any more.
                     put = putting => drop(told.send(put).await),
                     () = late => {}

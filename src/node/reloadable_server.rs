@@ -9,7 +9,8 @@ use axum::body::Body;
 use axum::extract::Request;
 use axum::http::{HeaderValue, header};
 use axum::response::{IntoResponse as _, Response};
-use tokio::sync::{Semaphore, watch};
+use parking_lot::RwLock;
+use tokio::sync::{Notify, Semaphore};
 use tokio::time::Instant;
 use tower::{Service, ServiceExt as _};
 
@@ -26,7 +27,9 @@ const CLOSING_POLL: Duration = Duration::from_millis(10);
 #[derive(Debug)]
 pub struct ReloadableServer<I = Surface> {
     /// Each request has a copy of the pointer until it is answered.
-    inside: watch::Sender<Option<Arc<I>>>,
+    inside: RwLock<Option<Arc<I>>>,
+    /// Wakes those that wait in the order in which they came. A `watch` would draw lots, and no simulated run could be repeated.
+    opened: Notify,
     /// For those that wait: as many as are worked on otherwise.
     places: Semaphore,
 }
@@ -42,7 +45,8 @@ where
     /// Open to these parts.
     pub fn new(inside: I) -> Arc<Self> {
         Arc::new(Self {
-            inside: watch::Sender::new(Some(Arc::new(inside))),
+            inside: RwLock::new(Some(Arc::new(inside))),
+            opened: Notify::new(),
             places: Semaphore::new(limits::ADMITTED_REQUESTS_MAX),
         })
     }
@@ -50,7 +54,7 @@ where
     /// From now on requests wait. Returns when those that have gone in before are answered, or at the deadline: the parts inside do
     /// not know of one yet that has only just come.
     pub async fn close(&self, deadline: Instant) {
-        let Some(inside) = self.inside.send_replace(None) else {
+        let Some(inside) = self.inside.write().take() else {
             return;
         };
         while Arc::strong_count(&inside) > 1 && Instant::now() < deadline {
@@ -60,7 +64,19 @@ where
 
     /// From now on they go to these parts, those that wait first.
     pub fn open(&self, inside: I) {
-        self.inside.send_replace(Some(Arc::new(inside)));
+        *self.inside.write() = Some(Arc::new(inside));
+        self.opened.notify_waiters();
+    }
+
+    async fn wait_until_open(&self) -> Arc<I> {
+        loop {
+            // Before the look: an opening after it is not missed.
+            let opened = self.opened.notified();
+            if let Some(inside) = self.inside.read().clone() {
+                return inside;
+            }
+            opened.await;
+        }
     }
 
     /// What callers in the process use. What comes from sockets need not be looked up in a router.
@@ -70,18 +86,16 @@ where
     }
 
     pub async fn pass(self: Arc<Self>, request: Request) -> Response {
-        let inside = self.inside.borrow().clone();
+        let inside = self.inside.read().clone();
         let inside = match inside {
             Some(inside) => inside,
             None => {
                 let Ok(_place) = self.places.try_acquire() else {
                     return unavailable();
                 };
-                let mut changes = self.inside.subscribe();
-                let opened = changes.wait_for(Option::is_some);
-                match tokio::time::timeout(TIMEOUT, opened).await {
-                    Ok(Ok(opened)) => opened.clone().expect("it was waited for"),
-                    _ => return unavailable(),
+                match tokio::time::timeout(TIMEOUT, self.wait_until_open()).await {
+                    Ok(inside) => inside,
+                    Err(_) => return unavailable(),
                 }
             }
         };
@@ -142,6 +156,23 @@ mod tests {
         tokio::task::yield_now().await;
         server.open(inside("second"));
         assert_eq!(second.await.unwrap(), (StatusCode::OK, "second".to_owned()));
+    }
+
+    #[tokio::test]
+    async fn those_that_wait_go_in_as_they_came() {
+        let server = ReloadableServer::new(inside("first"));
+        server.close(Instant::now()).await;
+        let mut waiting = tokio::task::JoinSet::new();
+        for number in 0..20 {
+            let server = Arc::clone(&server);
+            waiting.spawn(async move {
+                ask(&server).await;
+                number
+            });
+            tokio::task::yield_now().await;
+        }
+        server.open(inside("second"));
+        assert_eq!(waiting.join_all().await, Vec::from_iter(0..20));
     }
 
     #[tokio::test]

@@ -247,6 +247,7 @@ impl RaftNetwork<GroupTypes> for RaftPeer {
         let member = self.member()?;
         let (node, partition) = (member.node, self.partition);
         tokio::select! {
+            biased;
             sent = self.sending.send(member, vote.into()) => match sent {
                 Ok(vote) => {
                     tracing::info!(%partition, %node, "a node was too far behind and was sent the whole partition");

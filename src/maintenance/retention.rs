@@ -11,7 +11,7 @@ use ractor::{Actor, ActorProcessingErr, ActorRef};
 use crate::context::NodeContext;
 use crate::model::ids::PartitionId;
 use crate::model::limits;
-use crate::model::replication::retention::{Cut, Cutter};
+use crate::model::replication::retention::{Cut, Cutter, cut_bytes_min};
 use crate::model::vector::VersionVector;
 use crate::partition::{Maintenance, PartitionHandle, PartitionMessage};
 use crate::ports::error_chain;
@@ -98,11 +98,11 @@ impl Actor for RetentionActor {
 impl Retention {
     async fn look(&mut self) {
         self.note_limit();
-        let context = Arc::clone(&self.context);
+        let (context, turn) = (Arc::clone(&self.context), self.turn);
         // Scans may wait for the disk.
         let plan = self.context.blocking.run(move || {
             let ids = context.identity.partitions.ids();
-            ids.map(|partition| (partition, plan_cut(&context, partition)))
+            ids.map(|partition| (partition, plan_cut(&context, partition, turn)))
                 .collect::<Vec<_>>()
         });
         let Ok(planned) = plan.await else { return }; // The runtime stops.
@@ -240,10 +240,15 @@ impl Retention {
     }
 }
 
-fn plan_cut(context: &NodeContext, partition: PartitionId) -> Result<Option<Cut>, ReadError> {
+fn plan_cut(context: &NodeContext, partition: PartitionId, turn: u32) -> Result<Option<Cut>, ReadError> {
     let view = context.partitions.view(partition);
-    // `>`: the log is empty.
-    if view.first_index > view.applied_index {
+    let excess_bytes = excess_bytes(context, view.log_bytes);
+    let bytes_min = match excess_bytes {
+        0 => cut_bytes_min(partition, context.identity.partitions, turn),
+        _ => 1,
+    };
+    // `<`: so many are enough.
+    if view.log_bytes < bytes_min {
         return Ok(None);
     }
     let watermarks: Vec<VersionVector> = context
@@ -251,7 +256,6 @@ fn plan_cut(context: &NodeContext, partition: PartitionId) -> Result<Option<Cut>
         .iter()
         .map(|peer| peer.watermark(partition))
         .collect();
-    let excess_bytes = excess_bytes(context, view.log_bytes);
     let mut cutter = Cutter::new(view.first_index, &watermarks, &view.vector, excess_bytes);
     let mut looked_at = 0;
     marks_from(context.store.as_ref(), partition, view.first_index, |mark| {
@@ -259,7 +263,7 @@ fn plan_cut(context: &NodeContext, partition: PartitionId) -> Result<Option<Cut>
         // `<=`: what is not applied yet stays, whoever has it.
         mark.index <= view.applied_index && looked_at <= ENTRIES_PER_LOOK_MAX && cutter.consider(&mark)
     })?;
-    Ok(cutter.finish())
+    Ok(cutter.finish().filter(|cut| cut.size_bytes >= bytes_min))
 }
 
 /// The share of a partition in what all logs have over their limit.

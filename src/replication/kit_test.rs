@@ -360,8 +360,10 @@ impl TestNode {
     /// Cuts the log of a partition, so that it begins there.
     pub(crate) fn cut_log(&self, partition: PartitionId, first_index: LogIndex, forgotten: VersionVector) {
         let cut = Cut {
+            from: self.context.partitions.view(partition).first_index,
             first_index,
             size_bytes: 0,
+            begins: VersionVector::new(),
             forgotten,
         };
         self.change(partition, |builder| builder.cut_log(cut));

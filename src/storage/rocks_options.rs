@@ -36,13 +36,24 @@ fn growing_prefix(family: Family) -> Option<usize> {
     }
 }
 
+/// For options that can be set by text only.
+fn with_text(options: &mut Options, text: String) -> Options {
+    options
+        .get_options_from_string(text)
+        .expect("the engine knows this option")
+}
+
 /// An insertion begins where the last one with the same front part was, instead of searching the whole memtable: each search is some
-/// twenty cache misses, and there are several for each write. The option can be set by text only.
+/// twenty cache misses, and there are several for each write.
 fn with_insert_hints(options: &mut Options, prefix_bytes: usize) -> Options {
     let hints = format!("memtable_insert_with_hint_prefix_extractor=rocksdb.FixedPrefix.{prefix_bytes}");
-    options
-        .get_options_from_string(hints)
-        .expect("the engine knows this option")
+    with_text(options, hints)
+}
+
+/// A memtable is flushed at so many range tombstones, however small it is: the first read after each new one sorts them all.
+fn with_few_tombstones(options: &mut Options) -> Options {
+    let most = limits::STORE_RANGE_TOMBSTONES_MAX;
+    with_text(options, format!("memtable_max_range_deletions={most}"))
 }
 
 impl Default for RocksConfig {
@@ -139,7 +150,7 @@ impl Resources {
             // Scanned by range; what is read by key is there.
             Family::Log | Family::Losers | Family::Raft | Family::Staging | Family::References => false,
         };
-        let mut options = self.plain();
+        let mut options = with_few_tombstones(&mut self.plain());
         if let Some(bytes) = growing_prefix(family) {
             options = with_insert_hints(&mut options, bytes);
         }

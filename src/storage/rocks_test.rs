@@ -270,6 +270,20 @@ fn a_folder_with_families_of_a_newer_version_opens_far_enough_to_be_refused_by_i
 }
 
 #[test]
+fn a_memtable_with_many_range_tombstones_is_flushed_however_small_it_is() {
+    let folder = tempfile::tempdir().unwrap();
+    let (store, _) = open(folder.path());
+    for number in 0..limits::STORE_RANGE_TOMBSTONES_MAX + 1 {
+        let mut set = WriteSet::new();
+        set.trim(Family::Log, &number.to_be_bytes());
+        store.write(&[set], Durability::Deferred).unwrap();
+    }
+    let db = store.engine().unwrap();
+    let held = db.property_int_value_cf(handle(&db, Family::Log), "rocksdb.num-entries-active-mem-table");
+    assert_eq!(held, Ok(Some(1)));
+}
+
+#[test]
 fn engine_stats_tell_what_is_held() {
     let folder = tempfile::tempdir().unwrap();
     let (store, _) = open(folder.path());

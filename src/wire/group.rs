@@ -20,7 +20,7 @@ use crate::wire::snapshot::SnapshotId;
 const REQUEST_FORMAT: u8 = 1;
 const ANSWER_FORMAT: u8 = 1;
 const PROPOSAL_FORMAT: u8 = 1;
-const ENTRY_FORMAT: u8 = 2;
+const ENTRY_FORMAT: u8 = 3;
 
 /// A request of one member to another.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

@@ -67,6 +67,9 @@ pub const TRACES_OF_COMMIT_MAX: usize = 16;
 /// 100 MB/s or more, so 3 of the 5 seconds that a restart may take.
 pub const STORE_WAL_BYTES_MAX: u64 = 256 * 1024 * 1024;
 
+/// Removed ranges that a memtable holds before it is flushed. To sort so many takes less than a millisecond.
+pub const STORE_RANGE_TOMBSTONES_MAX: u32 = 1024;
+
 /// Files that one store keeps open: three regions of `atoll dev` stay under the usual limit of 1024 descriptors. What is
 /// needed of a file's index stays in the block cache, so that opening one again is cheap.
 pub const STORE_OPEN_FILES_MAX: i32 = 256;

@@ -3,14 +3,32 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::model::ids::LogIndex;
+use crate::model::ids::{LogIndex, PartitionCount, PartitionId, Seq};
 use crate::model::mutation::{self, Mutation};
 use crate::model::vector::{Dot, VersionVector};
+
+/// A cut of so many bytes is made at once.
+const CUT_BYTES_MIN: u64 = 64 * 1024;
+/// Of so many partitions less is cut in each round.
+const SMALL_CUTS_MAX: u16 = 4;
+
+/// The fewest bytes that are worth a cut of a partition's log in a round, while the logs are within their limit.
+///
+/// Partitions take turns for small cuts. Each cut is a write, and after each RocksDB sorts all range tombstones of its memtable anew while
+/// readers wait.
+pub fn cut_bytes_min(partition: PartitionId, count: PartitionCount, round: u32) -> u64 {
+    let turns = count.get().div_ceil(SMALL_CUTS_MAX);
+    match u32::from(partition.0 % turns) == round % u32::from(turns) {
+        true => 1,
+        false => CUT_BYTES_MIN,
+    }
+}
 
 /// A log entry, as far as forgetting it is concerned.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct EntryMark {
     pub index: LogIndex,
+    pub first_seq: Seq,
     pub last: Dot,
     pub size_bytes: u64,
 }
@@ -18,9 +36,13 @@ pub struct EntryMark {
 /// How far a log is cut. The nodes of a region agree on it: the order of the fields is persisted.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Cut {
+    /// The first entry that goes.
+    pub from: LogIndex,
     /// The first entry that stays.
     pub first_index: LogIndex,
     pub size_bytes: u64,
+    /// Of each replica, the first change that goes.
+    pub begins: VersionVector,
     /// Of each replica, the last change that goes.
     pub forgotten: VersionVector,
 }
@@ -55,8 +77,10 @@ impl Cutter {
             covered,
             excess_bytes,
             cut: Cut {
+                from: first_index,
                 first_index,
                 size_bytes: 0,
+                begins: VersionVector::new(),
                 forgotten: VersionVector::new(),
             },
         }
@@ -70,6 +94,9 @@ impl Cutter {
         }
         self.cut.first_index = entry.index.next();
         self.cut.size_bytes += entry.size_bytes;
+        if self.cut.forgotten.get(&entry.last.replica) == 0 {
+            self.cut.begins.advance(entry.last.replica, entry.first_seq);
+        }
         self.cut.forgotten.merge(&[entry.last].into_iter().collect());
         true
     }
@@ -95,6 +122,7 @@ mod tests {
         marks
             .map(|(last, index)| EntryMark {
                 index: LogIndex(index),
+                first_seq: last.seq,
                 last,
                 size_bytes: 10,
             })
@@ -121,6 +149,7 @@ mod tests {
         let cut = cut(&watermarks, 0).unwrap();
         assert_eq!(cut.first_index, LogIndex(4));
         assert_eq!(cut.size_bytes, 30);
+        assert_eq!(cut.begins, vector(&[dot("a", 1), dot("b", 1)]));
         assert_eq!(cut.forgotten, vector(&[dot("a", 2), dot("b", 1)]));
     }
 
@@ -140,6 +169,21 @@ mod tests {
             LogIndex(3),
             "two entries of 10 bytes make up for 15"
         );
+    }
+
+    #[test]
+    fn few_partitions_are_cut_by_a_little_at_a_time_and_each_has_its_turn() {
+        for (count, rounds) in [(1, 1), (4, 1), (8, 2), (64, 16)] {
+            let count = PartitionCount::new(count).unwrap();
+            let mut cut = Vec::new();
+            for round in 5..5 + rounds {
+                let before = cut.len();
+                cut.extend(count.ids().filter(|id| cut_bytes_min(*id, count, round) == 1));
+                assert!(cut.len() - before <= 4);
+            }
+            cut.sort();
+            assert_eq!(cut, Vec::from_iter(count.ids()));
+        }
     }
 
     #[test]

@@ -252,14 +252,16 @@ impl<'a> EntryBuilder<'a> {
         Ok(())
     }
 
-    /// Forgets the oldest log entries. A cut that was planned before another one took place is void.
+    /// Forgets the oldest log entries. A cut that was planned before another one took place is void: its bytes would count twice.
     pub fn cut_log(&mut self, cut: Cut) {
         let partition = self.state.partition;
-        if cut.first_index > self.state.first_index {
-            let range = LogKey::range(partition, self.state.first_index, cut.first_index);
+        if cut.from == self.state.first_index {
+            let range = LogKey::range(partition, cut.from, cut.first_index);
             self.writes.delete_range(Family::Log, &range.from, &range.to);
             for last in cut.forgotten.iter() {
-                let range = LogSeqKey::range(partition, last.replica, 0, last.seq + 1);
+                // Not from 0: what RocksDB keeps of ranges that overlap grows with the square of their number.
+                let first = cut.begins.get(&last.replica);
+                let range = LogSeqKey::range(partition, last.replica, first, last.seq + 1);
                 self.writes.delete_range(Family::LogSeqs, &range.from, &range.to);
             }
             self.state.first_index = cut.first_index;

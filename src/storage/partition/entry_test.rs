@@ -12,10 +12,11 @@ use crate::model::ids::{Incarnation, Key, LogIndex, PartitionId, RegionId, SubKe
 use crate::model::limits;
 use crate::model::object::{ChunkId, ChunkRef, ObjectBytes, ObjectVersion, null_version, version_id};
 use crate::model::record::Version;
+use crate::model::replication::retention::Cutter;
 use crate::model::request::{Operation, Precondition, WriteRequest};
-use crate::ports::store::{Durability, Store as _};
+use crate::ports::store::{Durability, Mutation, Store as _};
 use crate::storage::MemoryStore;
-use crate::storage::partition::expired_outcomes;
+use crate::storage::partition::{expired_outcomes, marks_from};
 use crate::wire::group::{decode_entry, encode_entry};
 use crate::wire::idempotency::encode_tally;
 use crate::wire::keys::idempotency::tally;
@@ -248,12 +249,46 @@ fn take(leader: &mut Node, other: &mut Node, now: &mut u64, step: Step) -> Built
             let first_index =
                 LogIndex(leader.state.first_index.0 + entries).min(leader.state.applied_index.next());
             let cut = Cut {
+                from: leader.state.first_index,
                 first_index,
                 size_bytes: entries,
+                begins: Default::default(),
                 forgotten: leader.state.vector.clone(),
             };
             leader.build(at, |builder| builder.cut_log(cut))
         }
+    }
+}
+
+#[test]
+fn cuts_of_a_log_remove_all_of_it_in_ranges_that_do_not_overlap() {
+    let (mut node, now) = (Node::new("us"), WallTime::from_micros(HOUR));
+    let mut ranges: Vec<(Family, Vec<u8>, Vec<u8>)> = Vec::new();
+    for _ in 0..3 {
+        for _ in 0..2 {
+            let (namespace, key) = ("shop".parse().unwrap(), Key::new("k").unwrap());
+            let add = Operation::AddCounter { amount: 1 };
+            let write = WriteRequest::new(namespace, key, Precondition::None, add);
+            node.write(now, Vec::new(), &[Transaction::single(write)]);
+        }
+        let first = node.state.first_index;
+        let mut cutter = Cutter::new(first, [], &node.state.vector, 0);
+        marks_from(node.store.as_ref(), PARTITION, first, |mark| {
+            cutter.consider(&mark)
+        })
+        .unwrap();
+        let built = node.build(now, |builder| builder.cut_log(cutter.finish().unwrap()));
+        for (family, mutation) in built.writes.iter() {
+            if let Mutation::DeleteRange { from, to } = mutation {
+                ranges.push((family, from.to_vec(), to.to_vec()));
+            }
+        }
+    }
+    for family in [Family::Log, Family::LogSeqs] {
+        assert_eq!(node.store.last(family, &[], &[u8::MAX]), Ok(None));
+        let ranges = Vec::from_iter(ranges.iter().filter(|range| range.0 == family));
+        assert_eq!(ranges.len(), 3);
+        assert!(ranges.windows(2).all(|pair| pair[0].2 <= pair[1].1), "{ranges:?}");
     }
 }
 

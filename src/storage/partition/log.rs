@@ -33,9 +33,11 @@ pub fn marks_from(
 ) -> Result<(), ReadError> {
     let range = LogKey::range(partition, first, LogIndex(u64::MAX));
     scan(store, Family::Log, &range, |key, value| {
+        let header = values::peek_commit(value)?;
         let mark = EntryMark {
             index: LogKey::decode(key)?.index,
-            last: values::peek_commit(value)?.last(),
+            first_seq: header.first_seq,
+            last: header.last(),
             size_bytes: value.len() as u64,
         };
         Ok(match take(mark) {

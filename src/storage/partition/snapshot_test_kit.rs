@@ -225,8 +225,10 @@ impl Writer {
                 let state = &self.state;
                 let first_index = LogIndex(state.first_index.0 + entries).min(state.applied_index.next());
                 let cut = Cut {
+                    from: state.first_index,
                     first_index,
                     size_bytes: 1,
+                    begins: Default::default(),
                     forgotten: Default::default(),
                 };
                 self.entry(|builder, _| builder.cut_log(cut));

@@ -337,8 +337,10 @@ pub(super) fn stored() -> Vec<Seed> {
         commits: vec![samples::commit(samples::deltas()).into()],
         decided: vec![(scope("new"), made(None))],
         cut: Some(Cut {
+            from: LogIndex(2),
             first_index: LogIndex(7),
             size_bytes: 4096,
+            begins: samples::vector(),
             forgotten: samples::vector(),
         }),
         aged: vec![(WallTime::from_micros(1), scope("aged"))],

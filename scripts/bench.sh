@@ -295,6 +295,21 @@ wait_until_calm() {
 # write_in_others: 500 writes a second, to the first and the third region. Prints their p99.
 write_in_others() { bench put --endpoint "$one" --endpoint "$three" --namespace steady --rate 500 --seconds "$seconds" | field p99_ms; }
 
+# note_normal: the p99 of these writes while all is well: in `quiet` as it is, and in `normal` while the processors are as busy as the second
+# region will keep them. A host that rations processor time stops the whole machine then, whatever the priority of what runs.
+note_normal() {
+  local spinning=()
+  wait_until_calm
+  write_in_others >>"$folder/quiet"
+  while [ ${#spinning[@]} -lt "$(nproc)" ]; do
+    timeout $((seconds + 10)) chrt --idle 0 bash -c 'while :; do :; done' &
+    spinning+=($!)
+  done
+  write_in_others >>"$folder/normal"
+  kill "${spinning[@]}"
+  wait "${spinning[@]}" 2>/dev/null || true
+}
+
 # return_of_second CHANGES: starts the second region again, while others are written. Adds to `came` how many changes a second it has got until
 # it was whole, and to `meanwhile` the p99 of these writes.
 return_of_second() {
@@ -315,11 +330,12 @@ stop_second() {
 
 # compare_p99: of the writes while the second region came back, against those while all was well.
 compare_p99() {
-  local normal meanwhile
-  normal=$(median <"$folder/normal") meanwhile=$(median <"$folder/meanwhile")
+  local quiet normal meanwhile
+  quiet=$(median <"$folder/quiet") normal=$(median <"$folder/normal") meanwhile=$(median <"$folder/meanwhile")
   row 'p99 of a PUT elsewhere meanwhile against normal' "$(compute "$meanwhile / $normal")" most 1.5 \
     "$(printf '%.2f ms and %.2f ms' "$meanwhile" "$normal")"
-  rm "$folder/normal" "$folder/meanwhile" "$folder/came"
+  fact 'the same against idle processors' "$(compute "sprintf(\"%.3g\", $meanwhile / $quiet)")" "$(printf '%.2f ms' "$quiet")"
+  rm "$folder/quiet" "$folder/normal" "$folder/meanwhile" "$folder/came"
 }
 
 # A region that was away.
@@ -327,7 +343,7 @@ measure_catch_up() {
   local accept came second
   say "catching up with $backlog changes"
   start_apart
-  write_in_others >"$folder/normal"
+  note_normal
   stop_second
   accept=$(bench put --endpoint "$one" --requests "$backlog" --seconds 600 | field rate_per_second)
   return_of_second "$backlog"
@@ -345,12 +361,12 @@ measure_resync() {
     --seconds 600 >/dev/null
   wait_until_whole
   for ((turn = 0; turn < turns; turn++)); do
-    wait_until_calm
-    write_in_others >>"$folder/normal"
+    note_normal
     stop_second
     rm -rf "$memory/r2"
     return_of_second "$lost_rows"
-    say "$(tail -n 1 "$folder/came") rows/s, p99 $(tail -n 1 "$folder/meanwhile") ms against $(tail -n 1 "$folder/normal") ms"
+    say "$(tail -n 1 "$folder/came") rows/s, p99 $(tail -n 1 "$folder/meanwhile") ms against $(tail -n 1 "$folder/normal") ms," \
+      "and $(tail -n 1 "$folder/quiet") ms with idle processors"
   done
   "$atoll" digest --config "$folder/regions.toml" --wait 60 >/dev/null || { echo 'the regions are not equal'; exit 1; }
   row "rows a second to a region that has lost its disk, of $lost_rows" "$(median <"$folder/came")" least 50000

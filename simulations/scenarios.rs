@@ -20,7 +20,7 @@ struct Scenario {
     must_reach: &'static [&'static str],
 }
 
-const SCENARIOS: [Scenario; 20] = [
+const SCENARIOS: [Scenario; 21] = [
     Scenario {
         name: "a-day-apart",
         about: "a region is cut off for 24 hours under load: queues and memory stay bounded, then all converge",
@@ -104,6 +104,12 @@ const SCENARIOS: [Scenario; 20] = [
         about: "seed 6667: a write at global_quorum is repeated after a crash, and the new incarnation has written nothing yet",
         mix: || drawn(6667, 1),
         must_reach: &[],
+    },
+    Scenario {
+        name: "a-former-leader-that-goes-on",
+        about: "seed 2248 of three nodes: a leader is deposed while it sends entries to a follower, whose vote it needs later",
+        mix: || drawn(2248, 3),
+        must_reach: &["partition led anew"],
     },
     Scenario {
         name: "a-later-vote-that-nobody-hears",

@@ -65,12 +65,13 @@ pub struct GroupParts {
 
 impl GroupParts {
     /// The way to the other members, and a note of what they were told.
-    fn peers(&self, told: &Arc<CommittedTold>) -> RaftPeers {
+    fn peers(&self, told: &Arc<CommittedTold>, log: &GroupLog) -> RaftPeers {
         RaftPeers {
             partition: self.partition,
             network: Arc::clone(&self.network),
             policy: Arc::clone(&self.policy),
             told: Arc::clone(told),
+            candidacy: log.candidacy(),
             sending: Sending {
                 partition: self.partition,
                 store: Arc::clone(&self.store),
@@ -166,7 +167,7 @@ impl Group {
         let vote = log.read_vote().await.map_err(|error| failed(&error))?;
         parts.policy.begins(partition, vote.as_ref().and_then(epoch_of));
         let told = Arc::new(CommittedTold::default());
-        let peers = parts.peers(&told);
+        let peers = parts.peers(&told, &log);
         let machine = StateMachine::new(partition, parts.store, Arc::clone(&parts.machine));
         let raft = Raft::new(
             RaftNodeId::from(parts.own),

@@ -64,10 +64,31 @@ pub struct GroupLogReader {
     store: Arc<dyn Store>,
     blocking: BlockingWork,
     recent: RecentEntries,
+    /// That of the moment when this reader was made.
+    candidacy: Candidacy,
+}
+
+/// The time for which this node keeps to one candidate or leader. What a leader has begun outlives it in openraft, and must look at this.
+#[derive(Debug, Clone, Default)]
+pub(super) struct Candidacy {
     /// How often this node has voted for another candidate than before.
-    candidacies: Arc<AtomicU64>,
-    /// The same when this reader was made.
-    candidacy: u64,
+    changes: Arc<AtomicU64>,
+    /// The same when it began.
+    number: u64,
+}
+
+impl Candidacy {
+    /// The one that holds now.
+    pub(super) fn current(&self) -> Self {
+        Self {
+            changes: Arc::clone(&self.changes),
+            number: self.changes.load(Ordering::Acquire),
+        }
+    }
+
+    pub(super) fn is_over(&self) -> bool {
+        self.changes.load(Ordering::Acquire) != self.number
+    }
 }
 
 impl GroupLogReader {
@@ -104,8 +125,7 @@ impl GroupLogReader {
     /// of nothing.
     fn sendable(&self, start: u64, entries: Vec<Entry>) -> Vec<Entry> {
         let is_next = entries.first().is_some_and(|entry| entry.log_id.index == start);
-        let is_same_log = self.candidacies.load(Ordering::Acquire) == self.candidacy;
-        if is_next && is_same_log {
+        if is_next && !self.candidacy.is_over() {
             entries
         } else {
             Vec::new()
@@ -188,8 +208,7 @@ impl GroupLog {
             store,
             blocking,
             recent: RecentEntries::default(),
-            candidacies: Arc::default(),
-            candidacy: 0,
+            candidacy: Candidacy::default(),
         };
         Self {
             reader,
@@ -197,6 +216,10 @@ impl GroupLog {
             policy: None,
             candidate: None,
         }
+    }
+
+    pub(super) fn candidacy(&self) -> Candidacy {
+        self.reader.candidacy.current()
     }
 
     /// Tells of each vote.
@@ -302,7 +325,7 @@ impl RaftLogStorage<GroupTypes> for GroupLog {
 
     async fn get_log_reader(&mut self) -> GroupLogReader {
         GroupLogReader {
-            candidacy: self.reader.candidacies.load(Ordering::Acquire),
+            candidacy: self.candidacy(),
             ..self.reader.clone()
         }
     }
@@ -312,7 +335,7 @@ impl RaftLogStorage<GroupTypes> for GroupLog {
         let candidate = epoch_of(vote);
         if self.candidate != candidate {
             self.candidate = candidate;
-            self.reader.candidacies.fetch_add(1, Ordering::Release);
+            self.reader.candidacy.changes.fetch_add(1, Ordering::Release);
         }
         let mut set = WriteSet::new();
         let value = encode_vote(&(*vote).into());

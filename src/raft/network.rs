@@ -13,6 +13,7 @@ use openraft::raft::{
 };
 use openraft::{OptionalSend, RaftNetwork, RaftNetworkFactory, Snapshot};
 
+use super::log::Candidacy;
 use super::ports::{GroupNetwork, NoAnswer, VotePolicy};
 use super::sending::Sending;
 use super::types::{GroupTypes, LogId, Vote, epoch_of};
@@ -100,6 +101,7 @@ pub(super) struct RaftPeers {
     pub(super) policy: Arc<dyn VotePolicy>,
     pub(super) told: Arc<CommittedTold>,
     pub(super) sending: Sending,
+    pub(super) candidacy: Candidacy,
 }
 
 /// One of them.
@@ -110,6 +112,7 @@ pub(super) struct RaftPeer {
     policy: Arc<dyn VotePolicy>,
     told: Arc<CommittedTold>,
     sending: Sending,
+    candidacy: Candidacy,
     /// Up to where the member has the log of this leader, as far as it has answered here.
     matching: Option<LogId>,
 }
@@ -125,6 +128,7 @@ impl RaftNetworkFactory<GroupTypes> for RaftPeers {
             policy: Arc::clone(&self.policy),
             told: Arc::clone(&self.told),
             sending: self.sending.clone(),
+            candidacy: self.candidacy.current(),
             matching: None,
         }
     }
@@ -174,6 +178,11 @@ impl RaftNetwork<GroupTypes> for RaftPeer {
         rpc: AppendEntriesRequest<GroupTypes>,
         _: RPCOption,
     ) -> Result<AppendEntriesResponse<RaftNodeId>, RpcError> {
+        // The log gives a former leader no entries, and openraft would send messages without any for ever. A member that has missed the
+        // later term takes them, and gives nobody its vote while they come.
+        if self.candidacy.is_over() {
+            return Err(Unreachable::new(&NoAnswer("this node leads no more".to_owned())).into());
+        }
         let committed = rpc.leader_commit.map(|id| id.index);
         self.told.note(committed);
         let member = self.member()?;

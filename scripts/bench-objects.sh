@@ -164,8 +164,8 @@ measure_object_rates() {
 measure_object_memory() {
   local free size=$upload_mib note=''
   start_empty
-  # A node needs some room beside them.
-  free=$(df -Pk "$folder" | awk 'NR == 2 { print int($4 / 1024 * 3 / 4) }')
+  # A node needs some room beside them: 4 GiB, or half of a small disk.
+  free=$(df -Pk "$folder" | awk 'NR == 2 { mib = $4 / 1024; print int(mib > 8192 ? mib - 4096 : mib / 2) }')
   if [ $((64 * size)) -gt "$free" ]; then
     size=$((free / 64)) note="the disk has no room for $upload_mib MiB each"
   fi
@@ -174,7 +174,7 @@ measure_object_memory() {
   row "memory while 64 clients upload $size MiB each, MiB" "$(awk '/^VmHWM/ { print $2 / 1024 }' "/proc/${pids[-1]}/status")" most 512 "$note"
 }
 
-# Objects cannot be written in batches: a tenth of the 10 million that are meant takes minutes.
+# Objects cannot be written in batches: 10 million take 20 to 45 minutes.
 measure_object_listing() {
   local found
   start_empty

@@ -295,17 +295,17 @@ wait_until_calm() {
 # write_in_others: 500 writes a second, to the first and the third region. Prints their p99.
 write_in_others() { bench put --endpoint "$one" --endpoint "$three" --namespace steady --rate 500 --seconds "$seconds" | field p99_ms; }
 
-# note_normal: the p99 of these writes while all is well: in `quiet` as it is, and in `normal` while the processors are as busy as the second
+# note_normal: the p99 of these writes while all is well: in `normal` as it is, and in `busy` while the processors are as busy as the second
 # region will keep them. A host that rations processor time stops the whole machine then, whatever the priority of what runs.
 note_normal() {
   local spinning=()
   wait_until_calm
-  write_in_others >>"$folder/quiet"
+  write_in_others >>"$folder/normal"
   while [ ${#spinning[@]} -lt "$(nproc)" ]; do
     timeout $((seconds + 10)) chrt --idle 0 bash -c 'while :; do :; done' &
     spinning+=($!)
   done
-  write_in_others >>"$folder/normal"
+  write_in_others >>"$folder/busy"
   kill "${spinning[@]}"
   wait "${spinning[@]}" 2>/dev/null || true
 }
@@ -330,12 +330,12 @@ stop_second() {
 
 # compare_p99: of the writes while the second region came back, against those while all was well.
 compare_p99() {
-  local quiet normal meanwhile
-  quiet=$(median <"$folder/quiet") normal=$(median <"$folder/normal") meanwhile=$(median <"$folder/meanwhile")
+  local busy normal meanwhile
+  busy=$(median <"$folder/busy") normal=$(median <"$folder/normal") meanwhile=$(median <"$folder/meanwhile")
   row 'p99 of a PUT elsewhere meanwhile against normal' "$(compute "$meanwhile / $normal")" most 1.5 \
     "$(printf '%.2f ms and %.2f ms' "$meanwhile" "$normal")"
-  fact 'the same against idle processors' "$(compute "sprintf(\"%.3g\", $meanwhile / $quiet)")" "$(printf '%.2f ms' "$quiet")"
-  rm "$folder/quiet" "$folder/normal" "$folder/meanwhile" "$folder/came"
+  fact 'the same against equally busy processors' "$(compute "sprintf(\"%.3g\", $meanwhile / $busy)")" "$(printf '%.2f ms' "$busy")"
+  rm "$folder/busy" "$folder/normal" "$folder/meanwhile" "$folder/came"
 }
 
 # A region that was away.
@@ -366,7 +366,7 @@ measure_resync() {
     rm -rf "$memory/r2"
     return_of_second "$lost_rows"
     say "$(tail -n 1 "$folder/came") rows/s, p99 $(tail -n 1 "$folder/meanwhile") ms against $(tail -n 1 "$folder/normal") ms," \
-      "and $(tail -n 1 "$folder/quiet") ms with idle processors"
+      "and $(tail -n 1 "$folder/busy") ms with busy processors"
   done
   "$atoll" digest --config "$folder/regions.toml" --wait 60 >/dev/null || { echo 'the regions are not equal'; exit 1; }
   row "rows a second to a region that has lost its disk, of $lost_rows" "$(median <"$folder/came")" least 50000

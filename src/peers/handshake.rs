@@ -181,7 +181,10 @@ mod tests {
                 refusal(|theirs, _| theirs.partitions = PartitionCount::new(32).unwrap()),
                 "eu-2 has 32 partitions, this node 64",
             ),
-            (refusal(|theirs, _| theirs.protocol_min = 9), "upgrade"),
+            (
+                refusal(|theirs, _| theirs.protocol_min = PROTOCOL_VERSION + 1),
+                "upgrade",
+            ),
             (refusal(|theirs, _| theirs.protocol_max = 3), "upgrade"),
             (
                 refusal(|theirs, _| theirs.node = "eu-3".parse().unwrap()),

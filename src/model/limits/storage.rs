@@ -67,7 +67,7 @@ pub const TRACES_OF_COMMIT_MAX: usize = 16;
 /// 100 MB/s or more, so 3 of the 5 seconds that a restart may take.
 pub const STORE_WAL_BYTES_MAX: u64 = 256 * 1024 * 1024;
 
-/// Removed ranges that a memtable holds before it is flushed. To sort so many takes less than a millisecond.
+/// Removed ranges that a memtable holds before it is flushed. Readers wait while they are sorted.
 pub const STORE_RANGE_TOMBSTONES_MAX: u32 = 1024;
 
 /// Files that one store keeps open: three regions of `atoll dev` stay under the usual limit of 1024 descriptors. What is

@@ -9,7 +9,7 @@ use crate::model::vector::{Dot, VersionVector};
 
 /// A cut of so many bytes is made at once.
 const CUT_BYTES_MIN: u64 = 64 * 1024;
-/// Of so many partitions less is cut in each round.
+/// How many partitions may have a smaller cut in one round.
 const SMALL_CUTS_MAX: u16 = 4;
 
 /// The fewest bytes that are worth a cut of a partition's log in a round, while the logs are within their limit.

@@ -20,7 +20,7 @@ struct Scenario {
     must_reach: &'static [&'static str],
 }
 
-const SCENARIOS: [Scenario; 21] = [
+const SCENARIOS: [Scenario; 22] = [
     Scenario {
         name: "a-day-apart",
         about: "a region is cut off for 24 hours under load: queues and memory stay bounded, then all converge",
@@ -110,6 +110,12 @@ const SCENARIOS: [Scenario; 21] = [
         about: "seed 2248 of three nodes: a leader is deposed while it sends entries to a follower, whose vote it needs later",
         mix: || drawn(2248, 3),
         must_reach: &["partition led anew"],
+    },
+    Scenario {
+        name: "a-copy-that-comes-back",
+        about: "seed 4149 of three nodes: a node gets a partition again that it had given up, and is read while it replays the log",
+        mix: || drawn(4149, 3),
+        must_reach: &["copy of a partition given up"],
     },
     Scenario {
         name: "a-later-vote-that-nobody-hears",

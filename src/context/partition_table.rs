@@ -58,6 +58,10 @@ pub struct PartitionView {
 
 impl PartitionView {
     pub fn update(&mut self, state: &PartitionState, digest_root: DigestSum) {
+        // The copy was given up, or is built anew: what held of the old one would make old rows look fresh.
+        if !state.vector.covers_all(&self.vector) {
+            self.coverage = Coverage::default();
+        }
         self.vector.clone_from(&state.vector);
         self.stamps.clone_from(&state.stamps);
         self.coverage.advance(&self.vector);

@@ -284,9 +284,9 @@ impl NodeContext {
         Some(heard.plus(max_age).after(self.clock.tick()))
     }
 
-    /// A connection to another region, for requests.
-    pub fn connection(&self, region: &RegionId) -> Option<Arc<dyn Connection>> {
-        self.peer(region)?
-            .connection(self.clock.tick(), self.silence_ms())
+    /// The connections to another region, for requests: best first.
+    pub fn connections(&self, region: &RegionId) -> Vec<Arc<dyn Connection>> {
+        let of_peer = |peer: &Arc<PeerRegion>| peer.connections(self.clock.tick(), self.silence_ms());
+        self.peer(region).map(of_peer).unwrap_or_default()
     }
 }

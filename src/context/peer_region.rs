@@ -186,43 +186,37 @@ impl PeerRegion {
             .or_else(|| middle_ms(self.links.iter().filter_map(|link| link.clock_offset_ms())))
     }
 
-    /// The connections to the region's nodes, for requests that any of them may answer which has `wanted`: best first, which
-    /// is a node that is heard, and among those one that is known to have it.
-    pub fn connections(
+    /// The connections to the region's nodes, best first, for requests that any of them may answer which has `wanted`.
+    pub fn connections_with(
         &self,
         now: Tick,
         silence_ms: u64,
         partition: PartitionId,
         wanted: &Dot,
     ) -> Vec<Arc<dyn Connection>> {
-        let worth = |link: &Link| {
-            let has = link.watermark(partition).covers(wanted);
-            (link.is_heard(now, silence_ms), has, link.is_up())
-        };
+        self.ranked(now, silence_ms, |link| link.watermark(partition).covers(wanted))
+    }
+
+    /// The connections to the region's nodes, best first, for requests that are asked of the region: a node answers for it, or passes
+    /// them on to the node that leads. One that leads something is better than one that leads nothing, which may have been removed.
+    pub fn connections(&self, now: Tick, silence_ms: u64) -> Vec<Arc<dyn Connection>> {
+        self.ranked(now, silence_ms, |link| *link.leads() != Leads::nothing())
+    }
+
+    /// Nodes that are heard come first, since connections may stand for a while after their peer has gone.
+    fn ranked(
+        &self,
+        now: Tick,
+        silence_ms: u64,
+        is_better: impl Fn(&Link) -> bool,
+    ) -> Vec<Arc<dyn Connection>> {
+        let worth = |link: &Link| (link.is_heard(now, silence_ms), is_better(link), link.is_up());
         let usable = self.links.iter();
         let usable = usable.filter_map(|link| Some((worth(link), link.outbound()?)));
         let mut usable: Vec<_> = usable.collect();
         // Stable: of equals the first in the order of the configuration.
         usable.sort_by_key(|(worth, _)| std::cmp::Reverse(*worth));
         usable.into_iter().map(|(_, connection)| connection).collect()
-    }
-
-    /// A connection to the region, for requests: of a link that is up to a node that is heard, if there is one, since
-    /// connections may stand for a while after their peer has gone. Whatever is asked is asked of the region, so the node
-    /// must answer for the region or pass it on to the node that leads; a region of one node does. One that leads something is
-    /// better than one that leads nothing, which may have been removed from the region.
-    pub fn connection(&self, now: Tick, silence_ms: u64) -> Option<Arc<dyn Connection>> {
-        let worth = |link: &Link| {
-            let leads = *link.leads() != Leads::nothing();
-            (link.is_heard(now, silence_ms), leads, link.is_up())
-        };
-        let usable = self
-            .links
-            .iter()
-            .filter_map(|link| Some((worth(link), link.outbound()?)));
-        // Of equals the last is the highest: reversed, the first in the order of the configuration.
-        let best = usable.rev().max_by_key(|(worth, _)| *worth);
-        best.map(|(_, connection)| connection)
     }
 
     fn views(&self, now: Tick) -> Vec<LinkView> {

@@ -316,8 +316,10 @@ fn the_nearest_node_and_the_first_certificate_to_expire_are_shown() {
 fn requests_go_to_a_node_that_is_heard_on_a_link_that_is_up() {
     let region = of_two();
     let answers = |now| {
-        let connection = region.connection(at(now), SILENCE_MS);
-        connection.map(|connection| connection.peer().node.to_string())
+        let connections = region.connections(at(now), SILENCE_MS);
+        connections
+            .first()
+            .map(|connection| connection.peer().node.to_string())
     };
     assert_eq!(answers(0), None);
     let [first, second] = region.links() else {
@@ -343,14 +345,7 @@ fn requests_go_to_a_node_that_leads_something_since_one_that_does_not_may_have_b
         make_up(link, 1);
         hear(&region, node, at(0), &VersionVector::new());
     }
-    let answers = || {
-        region
-            .connection(at(0), SILENCE_MS)
-            .unwrap()
-            .peer()
-            .node
-            .to_string()
-    };
+    let answers = || region.connections(at(0), SILENCE_MS)[0].peer().node.to_string();
     assert_eq!(answers(), "eu-1");
     region.links()[1].set_leads(Arc::new(leads));
     assert_eq!(answers(), "eu-2");

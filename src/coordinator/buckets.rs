@@ -13,7 +13,7 @@ use tokio::time::timeout;
 use crate::context::admissions::Admission;
 use crate::context::errors::RegionError;
 use crate::context::views::Answer;
-use crate::coordinator::{LocalRegion, Response, Way};
+use crate::coordinator::{LocalRegion, Way};
 use crate::model::access::Principal;
 use crate::model::bucket::{Bucket, BucketRefusal, Listed, ObjectListing, ObjectQuery};
 use crate::model::hlc::Hlc;
@@ -25,7 +25,6 @@ use crate::model::partition_set::PartitionScope;
 use crate::model::request::{Action, Query, Request};
 use crate::model::session::{Consistency, SessionToken};
 use crate::wire::namespace::StoredSetting;
-use crate::wire::requests::PeerRequest;
 
 /// How long regions may take to say whether a bucket is empty. They are asked twice while a client waits.
 const LOOK_TIMEOUT: Duration = Duration::from_millis(limits::REQUEST_TIMEOUT_MS_DEFAULT / 3);
@@ -156,8 +155,7 @@ impl LocalRegion {
     ) -> Result<(RegionId, Hlc), RegionError> {
         let way = Way::new(region, "which may have objects in the bucket");
         let way = way.or("a bucket can be deleted when all regions say that it is empty");
-        let asked = PeerRequest::Execute(Box::new(request.clone()));
-        let response: Response = self.ask_region(&way, &asked, request.timeout).await?;
+        let response = self.execute_in(&way, request, request.timeout).await?;
         Ok((region, response.result?.session.stamp(region)))
     }
 

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use futures_util::future::BoxFuture;
 use serde::de::DeserializeOwned;
-use tokio::time::{sleep, timeout_at};
+use tokio::time::{Instant, sleep, timeout_at};
 
 use crate::context::errors::{Committed, RegionError};
 use crate::context::tracer::WriteTrace;
@@ -17,6 +17,7 @@ use crate::model::partition_set::{PartitionScope, PartitionSet};
 use crate::model::request::{Action, Request};
 use crate::model::session::{Consistency, SessionToken};
 use crate::peers::{CallError, question};
+use crate::ports::link::Connection;
 use crate::region::MultiRaft;
 use crate::region::asking::{Asked, AskedInVain};
 use crate::wire::requests::{PeerRequest, decode_answer};
@@ -58,6 +59,37 @@ impl Way {
     pub(crate) fn or(self, way_out: &'static str) -> Self {
         Self { way_out, ..self }
     }
+
+    fn unreachable(&self) -> RegionError {
+        let Self { region, why, way_out } = self;
+        RegionError::unavailable(format!(
+            "{region}, {why}, cannot be reached from here: nothing was done; {way_out}"
+        ))
+    }
+
+    /// Asks one node of the region for so long.
+    async fn ask<T: DeserializeOwned>(
+        &self,
+        connection: &dyn Connection,
+        request: &PeerRequest,
+        timeout: Duration,
+    ) -> Result<T, RegionError> {
+        let answered = question::ask(connection, request.encode(), timeout).await;
+        let error = match answered.and_then(|answer| decoded(&answer)) {
+            Ok(answer) => return Ok(answer),
+            Err(error) => error,
+        };
+        let is_change = matches!(request, PeerRequest::Execute(request) if !request.is_read());
+        let outcome_unknown = is_change && error.may_have_run;
+        let outcome = if outcome_unknown {
+            "the write may have been made there; read to find out"
+        } else {
+            "try again, or ask another region"
+        };
+        let Self { region, why, .. } = self;
+        let reason = format!("{region}, {why}, has not answered ({error}): {outcome}");
+        Err(unanswered(reason, error.is_late, outcome_unknown))
+    }
 }
 
 /// Another node has not answered in time, or at all.
@@ -88,26 +120,42 @@ impl LocalRegion {
         request: &PeerRequest,
         timeout: Duration,
     ) -> Result<T, RegionError> {
-        let Way { region, why, way_out } = way;
-        let Some(connection) = self.context().connection(region) else {
-            return Err(RegionError::unavailable(format!(
-                "{region}, {why}, cannot be reached from here: nothing was done; {way_out}"
-            )));
-        };
-        let answered = question::ask(connection.as_ref(), request.encode(), timeout).await;
-        let error = match answered.and_then(|answer| decoded(&answer)) {
-            Ok(answer) => return Ok(answer),
-            Err(error) => error,
-        };
-        let is_change = matches!(request, PeerRequest::Execute(request) if !request.is_read());
-        let outcome_unknown = is_change && error.may_have_run;
-        let outcome = if outcome_unknown {
-            "the write may have been made there; read to find out"
-        } else {
-            "try again, or ask another region"
-        };
-        let reason = format!("{region}, {why}, has not answered ({error}): {outcome}");
-        Err(unanswered(reason, error.is_late, outcome_unknown))
+        let connections = self.context().connections(&way.region);
+        let best = connections.first().ok_or_else(|| way.unreachable())?;
+        way.ask(best.as_ref(), request, timeout).await
+    }
+
+    /// Lets another region answer a request within so long. A node that stops, was removed or is gone does not speak for its region: the
+    /// next one is asked, unless something may have been written.
+    pub(crate) async fn execute_in(
+        &self,
+        way: &Way,
+        request: &Request,
+        timeout: Duration,
+    ) -> Result<Response, RegionError> {
+        let (begun, mut failed) = (Instant::now(), None);
+        for connection in self.context().connections(&way.region) {
+            let waited = begun.elapsed();
+            let asked = PeerRequest::Execute(Box::new(request.after(waited)));
+            match way
+                .ask(connection.as_ref(), &asked, timeout.saturating_sub(waited))
+                .await
+            {
+                // At the end of the time it says that its region has had no leader, and is passed on.
+                Ok(Response {
+                    result: Err(RegionError::NotLeader { .. }),
+                    ..
+                }) if begun.elapsed() < request.timeout => {}
+                Err(
+                    error @ RegionError::Unavailable {
+                        outcome_unknown: false,
+                        ..
+                    },
+                ) => failed = Some(error),
+                answered => return answered,
+            }
+        }
+        Err(failed.unwrap_or_else(|| way.unreachable()))
     }
 }
 
@@ -156,8 +204,8 @@ impl Execution<'_> {
     }
 
     async fn ask_elsewhere(&self, way: &Way, is_stand_in: bool) -> Result<Response, RegionError> {
-        let request = PeerRequest::Execute(Box::new(self.onward()));
-        let response: Response = self.region.ask_region(way, &request, self.remaining()).await?;
+        let onward = self.onward();
+        let response = self.region.execute_in(way, &onward, self.remaining()).await?;
         if let (Action::Configure(..), Ok(answered)) = (&self.request.action, &response.result)
             && !is_stand_in
         {

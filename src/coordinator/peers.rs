@@ -60,8 +60,8 @@ impl AnswerPeers for LocalRegion {
         }
         let admission = match self.admit_for_peer(&request) {
             Ok(admission) => admission,
-            // It stops, and hands over what it leads: whoever has asked looks for the next one.
-            Err(RegionError::Unavailable { .. }) if is_inside => {
+            // It stops or was removed, and others lead: whoever has asked looks for the next one.
+            Err(RegionError::Unavailable { .. }) => {
                 return refused(RegionError::NotLeader { leader: None });
             }
             Err(error) => return refused(error),

@@ -9,6 +9,8 @@ mod bootstrap;
 mod buckets_test;
 mod configuration;
 mod fence;
+#[cfg(test)]
+mod forward_test;
 mod groups;
 #[cfg(test)]
 mod hung_disk_test;

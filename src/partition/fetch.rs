@@ -108,8 +108,9 @@ fn candidates(
     let regions: Vec<RegionId> = all.filter(|region| seen.insert(*region)).collect();
     regions.into_iter().flat_map(move |region| {
         let peer = context.peer(&region);
-        let connections =
-            peer.map(|peer| peer.connections(context.clock.tick(), context.silence_ms(), partition, &wanted));
+        let connections = peer.map(|peer| {
+            peer.connections_with(context.clock.tick(), context.silence_ms(), partition, &wanted)
+        });
         let connections = connections.unwrap_or_default().into_iter();
         connections.map(move |connection| (region, connection))
     })

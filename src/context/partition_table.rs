@@ -243,3 +243,39 @@ impl PartitionTable {
             .sum()
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::model::coverage::Said;
+    use crate::model::ids::{Incarnation, ReplicaId};
+    use crate::model::tick::Tick;
+    use crate::model::vector::Dot;
+
+    #[test]
+    fn a_copy_that_is_built_anew_is_not_as_fresh_as_the_old_one() {
+        let region: RegionId = "eu".parse().unwrap();
+        let replica = ReplicaId {
+            region,
+            incarnation: Incarnation::FIRST,
+        };
+        let state_at = |seq| PartitionState {
+            vector: [Dot { replica, seq }].into_iter().collect(),
+            ..PartitionState::new(PartitionId(0))
+        };
+        let mut view = PartitionView::default();
+        view.update(&state_at(5), view.digest_root);
+        let said = Said {
+            vector: view.vector.clone(),
+            through: Some(Hlc(7)),
+            after: Some(Tick::from_millis(9)),
+        };
+        view.coverage.hear(region, said, &view.vector);
+        let mut freshness_at = |seq| {
+            view.update(&state_at(seq), view.digest_root);
+            (view.through(region), view.coverage.as_of(region))
+        };
+        assert_eq!(freshness_at(6), (Hlc(7), Some(Tick::from_millis(9))));
+        assert_eq!(freshness_at(2), (Hlc::ZERO, None));
+    }
+}

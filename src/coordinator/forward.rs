@@ -141,7 +141,7 @@ impl LocalRegion {
                 .ask(connection.as_ref(), &asked, timeout.saturating_sub(waited))
                 .await
             {
-                // At the end of the time it says that its region has had no leader, and is passed on.
+                // A node that serves says this only when the time is over. Then it is the answer.
                 Ok(Response {
                     result: Err(RegionError::NotLeader { .. }),
                     ..

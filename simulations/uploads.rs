@@ -294,8 +294,8 @@ async fn read_last(
 
 /// Waits until no region has a chunk that no object is made of.
 fn check_garbage(world: &mut World, needed: &BTreeSet<ChunkId>, grace: Duration) {
-    // Nobody has put it for that time, and then nobody has needed it; each is seen a little later.
-    let deadline = world.now() + grace * 3 + REMOVAL_TIME;
+    // It is seen a little later that a chunk has no owner, and again that its time is over.
+    let deadline = world.now() + grace * 3 / 2 + REMOVAL_TIME;
     loop {
         let left = world.sites().into_iter().find_map(|site| {
             let mut chunks = world.machine(site).disk.chunks().ids().into_iter();

@@ -52,8 +52,8 @@ impl ChunkStore for SimChunks {
         self.memory.pin(id)
     }
 
-    async fn idle(&self, after: Option<ChunkId>, idle: Duration) -> Result<ChunkPage, ChunkError> {
-        self.memory.idle(after, idle).await
+    async fn list(&self, after: Option<ChunkId>) -> Result<ChunkPage, ChunkError> {
+        self.memory.list(after).await
     }
 
     async fn remove(&self, ids: &[ChunkId], idle: Duration, is_used: IsUsed) -> Result<u64, ChunkError> {

@@ -146,8 +146,8 @@ async fn bytes_that_no_object_has_any_more_go_after_the_grace_time() {
     sleep(GRACE / 2).await;
     let chunks = || site.node.context().chunks.stored().usage().chunks;
     assert_eq!(chunks(), 3 * 18);
-    // The manifests go first, then what they name.
-    sleep(GRACE * 6).await;
+    // A quarter more than the grace time, all in all.
+    sleep(GRACE * 3 / 4).await;
     assert_eq!(chunks(), 18);
     let read = site.read("a", &versions[1], 0..CHUNK_BYTES_MAX * 17).await;
     assert!(read.unwrap() == content("new", CHUNK_BYTES_MAX * 17));

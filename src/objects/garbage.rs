@@ -13,6 +13,8 @@ use crate::ports::clock::Clock as _;
 
 /// Looks in the grace time: garbage goes so much later at most. Each takes some microseconds for a chunk.
 pub(crate) const GARBAGE_LOOKS: u32 = 8;
+/// The first look is so long after a start at most: a node that never runs for hours must get rid of garbage, too.
+const FIRST_LOOK: Duration = Duration::from_secs(300);
 /// Bytes that are read again until others have the disk.
 const SCRUBBED_BYTES: u64 = 8 * 1024 * 1024;
 /// For so many times as long as it has read the scrub rests, so that it takes a sixteenth of the disk at most: a terabyte in some hours.
@@ -24,8 +26,10 @@ impl Objects {
         let context = self.context();
         // By the steady time from here on: a clock that is set makes nothing older.
         let (now, begun) = (context.clock.now(), context.clock.tick());
+        let interval = self.grace / GARBAGE_LOOKS;
+        let mut pause = interval.min(FIRST_LOOK);
         loop {
-            sleep(self.grace / GARBAGE_LOOKS).await;
+            sleep(std::mem::replace(&mut pause, interval)).await;
             // What was proposed may still be agreed on, and refers to chunks that no row has needed meanwhile.
             if !context.groups.silence().without_majority.is_empty() {
                 continue;

@@ -73,12 +73,11 @@ pub trait ChunkStore: Send + Sync + 'static {
     /// Keeps a chunk from being removed as long as the pin lives. It need not be there yet.
     fn pin(&self, id: ChunkId) -> ChunkPin;
 
-    /// Chunks behind `after` that were not put for so long, whether anything refers to them or not. A page may be empty though others
-    /// follow.
+    /// The next chunks behind `after`, in the order of their ids.
     ///
     /// # Errors
     /// [`ChunkError::Store`].
-    async fn idle(&self, after: Option<ChunkId>, idle: Duration) -> Result<ChunkPage, ChunkError>;
+    async fn list(&self, after: Option<ChunkId>) -> Result<ChunkPage, ChunkError>;
 
     /// Removes those of the chunks that are not pinned, were not put for so long, and that nothing refers to; `is_used` is asked when the
     /// rest is certain, and nobody can put or pin the chunk in between. Tells how many it has removed. Works on a full disk.

@@ -31,35 +31,43 @@ fn visit_referrers(
 /// What the index says of a chunk.
 #[derive(Default)]
 pub(super) struct Known {
+    /// A row or a manifest refers to it: it must not be removed.
     pub(super) is_used: bool,
+    /// A row refers to it, itself or through a manifest.
+    pub(super) has_owner: bool,
     /// It names other chunks.
     pub(super) is_manifest: bool,
-    /// When somebody found that nobody refers to it.
+    /// When somebody found that it has no owner.
     pub(super) unused_since: Option<WallTime>,
 }
 
 impl Known {
     pub(super) fn read(store: &dyn Store, chunk: &ChunkId) -> Result<Self, StoreError> {
-        let mut known = Self::default();
+        let (mut known, mut has_owner) = (Self::default(), Ok(false));
         visit_referrers(store, chunk, |referrer, value| {
             match referrer {
                 Some(Referrer::Nobody) => known.unused_since = decode_unused_since(value).ok(),
                 Some(Referrer::Manifest(manifest)) if manifest == *chunk => known.is_manifest = true,
-                // What cannot be read may be a reference.
-                _ => {
+                Some(Referrer::Manifest(manifest)) => {
                     known.is_used = true;
-                    return ControlFlow::Break(());
+                    has_owner = row_of(store, &manifest).map(|row| row.is_some());
                 }
+                // What cannot be read may be a reference.
+                Some(Referrer::Row(_)) | None => (known.is_used, has_owner) = (true, Ok(true)),
             }
-            ControlFlow::Continue(())
+            match has_owner {
+                Ok(false) => ControlFlow::Continue(()),
+                _ => ControlFlow::Break(()),
+            }
         })?;
+        known.has_owner = has_owner?;
         Ok(known)
     }
 
-    /// Whether nobody has referred to it for so long.
+    /// Whether it has had no owner for so long.
     pub(super) fn is_unused_for(&self, time: Duration, now: WallTime) -> bool {
         // `<=`: exactly so long is enough.
-        !self.is_used && self.unused_since.is_some_and(|since| since.plus(time) <= now)
+        !self.has_owner && self.unused_since.is_some_and(|since| since.plus(time) <= now)
     }
 }
 

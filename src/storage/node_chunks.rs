@@ -1,9 +1,9 @@
 //! The chunks of a node with what refers to them: which it lacks, and which are garbage.
 //!
 //! Rows refer to chunks, and so do manifests, which are chunks that name others. Both stand in the index of references; so does since when
-//! nobody has referred to a chunk. A manifest is never here without its references: they are written before it, and go after it.
+//! no row has needed a chunk. A manifest is never here without its references: they are written before it, and go after it.
 //!
-//! A chunk goes when for the grace time nobody has put it, and nobody has referred to it. So whoever is about to refer to one that was put or
+//! A chunk goes when for the grace time nobody has put it and no row has needed it, and no manifest names it. So whoever is about to refer to one that was put or
 //! referred to lately need not tell anybody (decision 0039).
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -29,7 +29,7 @@ const CHANGES_TOGETHER: usize = 128;
 /// A key of the index, and its value; none removes it.
 type Change = (Vec<u8>, Option<Vec<u8>>);
 
-/// A chunk that nobody on this node has put or needed for the grace time.
+/// A chunk that no row of this node has needed for the grace time. It may still be kept by a put, a pin or a manifest.
 #[derive(Debug)]
 pub struct Garbage {
     pub id: ChunkId,
@@ -37,7 +37,7 @@ pub struct Garbage {
     is_manifest: bool,
 }
 
-/// Chunks that were not put for long, as the index has them.
+/// Some chunks, as the index has them.
 #[derive(Default)]
 struct Looked {
     /// What it is to say from now on.
@@ -57,8 +57,8 @@ impl Looked {
             let known = Known::read(store, &chunk)?;
             let note = |value| (key_of(chunk, Referrer::Nobody), value);
             match known.unused_since {
-                Some(_) if known.is_used => looked.changes.push(note(None)),
-                None if !known.is_used => looked.changes.push(note(Some(encode_unused_since(now)))),
+                Some(_) if known.has_owner => looked.changes.push(note(None)),
+                None if !known.has_owner => looked.changes.push(note(Some(encode_unused_since(now)))),
                 Some(_) if known.is_unused_for(grace, now) => looked.garbage.push(Garbage {
                     id: chunk,
                     is_manifest: known.is_manifest,
@@ -240,7 +240,7 @@ impl NodeChunks {
         grace: Duration,
         now: WallTime,
     ) -> Result<(Vec<Garbage>, Option<ChunkId>), ChunkError> {
-        let ChunkPage { ids, next } = self.chunks.idle(after, grace).await?;
+        let ChunkPage { ids, next } = self.chunks.list(after).await?;
         let look = move |store: &dyn Store| Looked::at(store, ids, grace, now);
         let Looked { changes, garbage } = self.look(look).await?;
         self.change(changes).await?;
@@ -253,6 +253,7 @@ impl NodeChunks {
     /// [`ChunkError::Store`]: some may be removed.
     pub async fn remove(&self, garbage: Vec<Garbage>, grace: Duration) -> Result<u64, ChunkError> {
         let (mut removed, mut chunks) = (0, Vec::new());
+        // Manifests first: what they name can go with them.
         for Garbage { id, is_manifest } in garbage {
             match is_manifest {
                 true => removed += self.remove_manifest(id, grace).await?,

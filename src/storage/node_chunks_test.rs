@@ -82,7 +82,11 @@ impl Lab {
             let key = ReferenceKey::of_row(chunk, &row);
             match is_needed {
                 true => set.put(Family::References, &key, &[]),
-                false => set.delete(Family::References, &key),
+                // As `partition/references.rs` does it.
+                false => {
+                    set.delete(Family::References, &key);
+                    set.delete(Family::References, &key_of(*chunk, Referrer::Nobody));
+                }
             }
         }
         self.store.write(&[set], Durability::Deferred).unwrap();
@@ -160,8 +164,11 @@ async fn a_manifest_keeps_what_it_names_and_leaves_nothing_behind() {
     lab.set_needed(1, &[manifest], false);
     lab.collect().await;
     lab.clock.pass(GRACE);
-    assert_eq!(lab.collect().await, 1);
-    assert_eq!(lab.has(&all).await, [true, true, false]);
+    let pin = lab.chunks.stored().pin(manifest);
+    assert_eq!(lab.collect().await, 0, "somebody reads it");
+    drop(pin);
+    assert_eq!(lab.collect().await, 3, "all in one grace time");
+    assert_eq!((lab.put(b"a").await, lab.put(b"b").await), (a, b));
     // It may be needed again, by whoever has the same bytes.
     assert_eq!(lab.put_manifest(&[a, b]).await, manifest);
     lab.set_needed(1, &[manifest], true);
@@ -175,6 +182,36 @@ async fn a_manifest_keeps_what_it_names_and_leaves_nothing_behind() {
     }
     assert_eq!(lab.has(&all).await, [false; 3]);
     assert_eq!(lab.references(), 0);
+}
+
+#[tokio::test]
+async fn the_time_without_an_owner_and_the_time_without_a_put_pass_together() {
+    let lab = Lab::new();
+    let all = [lab.put(b"once").await, lab.put(b"twice").await];
+    lab.collect().await;
+    lab.clock.pass(GRACE / 2);
+    lab.put(b"twice").await;
+    for left in [[false, true], [false, false]] {
+        lab.clock.pass(GRACE / 2);
+        lab.collect().await;
+        assert_eq!(lab.has(&all).await, left);
+    }
+    assert_eq!(lab.references(), 0);
+}
+
+#[tokio::test]
+async fn what_was_needed_through_a_manifest_between_two_looks_has_the_whole_grace_time() {
+    let lab = Lab::new();
+    let chunk = lab.put(b"a").await;
+    let manifest = lab.put_manifest(&[chunk]).await;
+    lab.collect().await;
+    lab.clock.pass(GRACE);
+    lab.set_needed(1, &[manifest], true);
+    lab.set_needed(1, &[manifest], false);
+    for removed in [0, 0, 2] {
+        assert_eq!(lab.collect().await, removed);
+        lab.clock.pass(GRACE / 2);
+    }
 }
 
 #[tokio::test]
@@ -294,12 +331,14 @@ async fn a_stopped_node_tells_what_is_missing_damaged_and_unused() {
         (chunks, findings)
     };
     assert_eq!(verify().0.missing.count, 0, "no row needs it");
+    assert_eq!(verify().0.without_owner, 3, "noted or not");
     lab.set_needed(1, &[manifest], true);
     let (chunks, findings) = verify();
     assert_eq!(
         (chunks.stored, chunks.damaged.count, findings),
         (3, 0, Vec::new())
     );
+    assert_eq!(chunks.without_owner, 1);
     assert_eq!(chunks.unused.examples, [unused.to_string()]);
     let needed = format!("object photos/k1 needs {absent}");
     assert_eq!((chunks.missing.count, chunks.missing.examples), (1, vec![needed]));

@@ -43,7 +43,9 @@ pub struct VerifiedChunks {
     /// Rows need them, and they are not here. Rows come before bytes, and nothing notes whether these have ever come: so nobody can tell a chunk that
     /// is still to be got from one that was lost.
     pub missing: ChunkExamples,
-    /// They are here, and nobody has put or needed them for long.
+    /// So many are here that no row needs, for however short a time.
+    pub without_owner: u64,
+    /// Those of them that should be gone: nobody has put or needed them for long.
     pub unused: ChunkExamples,
 }
 
@@ -62,8 +64,9 @@ pub fn verify_chunks(
     let miscounted = check_chunks(data, Arc::clone(store), |id, put_at, read| {
         chunks.stored += 1;
         let known = Known::read(store.as_ref(), &id)?;
-        // `<=`: as in `Known`.
-        if put_at.plus(unused_for) <= now && known.is_unused_for(unused_for, now) {
+        chunks.without_owner += u64::from(!known.has_owner);
+        // `<=`: as in `Known`. What a manifest names is due when that is.
+        if put_at.plus(unused_for) <= now && !known.is_used && known.is_unused_for(unused_for, now) {
             chunks.unused.add(id.to_string());
         }
         let bytes = read.unwrap_or_else(|damaged| {

@@ -150,6 +150,12 @@ impl SegmentUse {
         self.bytes + self.chunks * RecordHeader::BYTES as u64
     }
 
+    /// Whether they take less than half of it.
+    #[must_use]
+    pub fn is_mostly_unused(&self) -> bool {
+        self.record_bytes() * 2 < self.end
+    }
+
     /// The bytes.
     #[must_use]
     pub fn encode(&self) -> Vec<u8> {

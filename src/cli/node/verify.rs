@@ -68,6 +68,7 @@ fn show(report: &VerifyReport, is_strict: bool, as_json: bool) -> ExitCode {
             "region": identity.region, "node": identity.node,
             "rows": report.rows, "records": report.records, "log_entries": report.log_entries, "chunks": chunks.stored,
             "damaged_chunks": chunks.damaged, "missing_chunks": chunks.missing, "unused_chunks": chunks.unused,
+            "chunks_without_owner": chunks.without_owner,
             "ok": is_fine, "findings": report.findings,
         })
         .to_string()
@@ -94,6 +95,12 @@ fn describe(report: &VerifyReport, is_strict: bool) -> String {
         report.log_entries,
         chunks.stored
     );
+    if chunks.without_owner > 0 {
+        let count = chunks.without_owner;
+        text.push_str(&format!(
+            "{count} of the chunks have no owner; they go after the grace time\n"
+        ));
+    }
     for finding in &report.findings {
         text.push_str(&format!("WRONG: {finding}\n"));
     }

@@ -230,6 +230,22 @@ async fn room_of_removed_chunks_is_given_back_and_the_others_are_moved() {
 }
 
 #[tokio::test]
+async fn the_newest_segment_gives_back_room_too_where_that_is_worth_it() {
+    let mut lab = FileLab::new();
+    let (chunks, kept) = (lab.chunks(), bytes_of(0, 10));
+    let id = chunks.put(kept.clone()).await.unwrap();
+    for (len, is_freed) in [(200, false), (5000, true)] {
+        let removed = chunks.put(bytes_of(1, len)).await.unwrap();
+        chunks.remove(&[removed], Duration::ZERO, unused()).await.unwrap();
+        assert_eq!(chunks.compact().await.unwrap() > 0, is_freed);
+    }
+    assert!(chunks.usage().disk_bytes < 200, "{:?}", chunks.usage());
+    drop(chunks);
+    lab.reopen();
+    assert_eq!(lab.chunks().get(id).await.unwrap(), Some(kept));
+}
+
+#[tokio::test]
 async fn segments_with_lost_chunks_keep_no_others_from_giving_back_room() {
     let lab = FileLab::new();
     let (chunks, lost) = (lab.chunks(), limits::CHUNK_COMPACTION_SEGMENTS_MAX);

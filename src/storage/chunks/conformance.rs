@@ -103,7 +103,6 @@ async fn a_chunk_that_is_put_again_is_there_once_and_counts_as_put_now(lab: &mut
     let chunks = lab.chunks();
     let id = chunks.put(Bytes::from_static(b"a")).await.unwrap();
     lab.clock().pass(HOUR);
-    assert_eq!(chunks.idle(None, HOUR).await.unwrap().ids, [id]);
     let puts = (0..5).map(|_| chunks.put(Bytes::from_static(b"a")));
     for put in join_all(puts).await {
         assert_eq!(put.unwrap(), id);
@@ -114,7 +113,6 @@ async fn a_chunk_that_is_put_again_is_there_once_and_counts_as_put_now(lab: &mut
     lab.reopen();
     let chunks = lab.chunks();
     assert_eq!(chunks.usage().chunks, 1);
-    assert!(chunks.idle(None, HOUR).await.unwrap().ids.is_empty());
     assert_eq!(chunks.remove(&[id], HOUR, unused()).await.unwrap(), 0);
     lab.clock().pass(HOUR);
     assert_eq!(chunks.remove(&[id], HOUR, unused()).await.unwrap(), 1);
@@ -158,16 +156,16 @@ async fn pages_go_over_all_chunks(lab: &mut dyn Lab) {
     let count = u32::try_from(limits::CHUNK_PAGE_MAX).unwrap() + 100;
     let puts = (0..count).map(|number| chunks.put(bytes_of(number, 10)));
     let ids: BTreeSet<ChunkId> = join_all(puts).await.into_iter().map(Result::unwrap).collect();
-    let (mut idle, mut after) = (Vec::new(), None);
+    let (mut listed, mut after) = (Vec::new(), None);
     loop {
-        let page = chunks.idle(after, Duration::ZERO).await.unwrap();
-        idle.extend(page.ids);
+        let page = chunks.list(after).await.unwrap();
+        listed.extend(page.ids);
         after = page.next;
         if after.is_none() {
             break;
         }
     }
-    assert!(idle.iter().eq(&ids), "each once, in order");
+    assert!(listed.iter().eq(&ids), "each once, in order");
     let mut pages = 0;
     loop {
         let page = chunks.verify_some(after, 1000).await.unwrap();
@@ -294,6 +292,6 @@ async fn what_is_referred_to_is_there_whatever_is_removed(lab: &mut dyn Lab) {
         task.unwrap();
     }
     assert!(race.removed.load(Ordering::SeqCst) >= RACE_REMOVALS);
-    let left = race.chunks.idle(None, Duration::ZERO).await.unwrap().ids;
+    let left = race.chunks.list(None).await.unwrap().ids;
     assert_eq!(left.len() as u64, race.chunks.usage().chunks);
 }

@@ -64,7 +64,7 @@ impl Index {
     pub(super) fn mostly_unused(&self, damaged: &BTreeSet<SegmentNumber>) -> Vec<SegmentNumber> {
         let mut segments = self.segments();
         segments.pop_last();
-        segments.retain(|_, used| used.record_bytes() * 2 < used.end);
+        segments.retain(|_, used| used.is_mostly_unused());
         let mut unused: Vec<_> = segments.into_iter().collect();
         unused.sort_by_key(|(number, used)| (damaged.contains(number), used.bytes));
         unused.truncate(limits::CHUNK_COMPACTION_SEGMENTS_MAX);

@@ -151,12 +151,10 @@ impl ChunkStore for MemoryChunks {
         self.pins.pin(id)
     }
 
-    async fn idle(&self, after: Option<ChunkId>, idle: Duration) -> Result<ChunkPage, ChunkError> {
+    async fn list(&self, after: Option<ChunkId>) -> Result<ChunkPage, ChunkError> {
         let state = self.memory.0.lock();
-        let is_idle = |stored: &Stored| self.clock.is_idle(stored.put_at, idle);
-        let found = state.page(after).filter(|(_, stored)| is_idle(stored));
         Ok(ChunkPage {
-            ids: found.map(|(id, _)| *id).collect(),
+            ids: state.page(after).map(|(id, _)| *id).collect(),
             next: state.page(after).last().map(|(id, _)| *id),
         })
     }

@@ -55,7 +55,6 @@ pub struct FileChunks {
     reader: Arc<Reader>,
     queue: Arc<Queue>,
     pins: Arc<ChunkPins>,
-    clock: Arc<PutClock>,
     /// Bytes that may still wait.
     room: Arc<Semaphore>,
     reads: Arc<Semaphore>,
@@ -83,12 +82,11 @@ impl FileChunks {
         let opened = recovery::open(&folder, store)?;
         let reader = Arc::new(Reader::new(&folder, opened.index));
         let (queue, pins) = (Arc::new(Queue::new()), Arc::<ChunkPins>::default());
-        let clock = Arc::new(PutClock::new(clock));
         let writer = Writer {
             reader: Arc::clone(&reader),
             pins: Arc::clone(&pins),
             queue: Arc::clone(&queue),
-            clock: Arc::clone(&clock),
+            clock: PutClock::new(clock),
             segment: opened.segment,
             newest: opened.newest,
             segment_bytes,
@@ -102,7 +100,6 @@ impl FileChunks {
             reader,
             queue,
             pins,
-            clock,
             room: Arc::new(Semaphore::new(limits::CHUNK_QUEUE_BYTES_MAX)),
             reads: Arc::new(Semaphore::new(limits::CHUNK_READS_MAX)),
             thread: Mutex::new(Some(thread)),
@@ -235,13 +232,11 @@ impl ChunkStore for FileChunks {
         self.pins.pin(id)
     }
 
-    async fn idle(&self, after: Option<ChunkId>, idle: Duration) -> Result<ChunkPage, ChunkError> {
-        let clock = Arc::clone(&self.clock);
+    async fn list(&self, after: Option<ChunkId>) -> Result<ChunkPage, ChunkError> {
         self.read(move |reader| {
             let page = reader.index.page(after.as_ref())?;
-            let idle = page.iter().filter(|(_, place)| clock.is_idle(place.put_at, idle));
             Ok(ChunkPage {
-                ids: idle.map(|(id, _)| *id).collect(),
+                ids: page.iter().map(|(id, _)| *id).collect(),
                 next: page.last().map(|(id, _)| *id),
             })
         })
@@ -261,7 +256,11 @@ impl ChunkStore for FileChunks {
 
     async fn compact(&self) -> Result<u64, ChunkError> {
         let damaged = self.reader.damaged_segments();
-        let segments = self.reader.index.mostly_unused(&damaged);
+        let mut segments = self.reader.index.mostly_unused(&damaged);
+        // Last: a full disk needs the room of the others for it.
+        if segments.is_empty() && self.run(Writer::end_segment_if_mostly_unused).await? {
+            segments = self.reader.index.mostly_unused(&damaged);
+        }
         let (mut after, mut moves) = (None, BTreeMap::<_, Vec<_>>::new());
         while !segments.is_empty() {
             let page = self.read(move |reader| Ok(reader.index.page(after.as_ref())?));

@@ -21,11 +21,14 @@ use crate::ports::chunks::{ChunkPins, IsUsed};
 use crate::ports::store::{Durability, Store, StoreError};
 use crate::wire::chunks::{ChunkPlace, RecordHeader, SegmentNumber};
 
+/// The newest segment is ended early only where that frees at least one of so many parts of a full one.
+const EARLY_END_PARTS: u64 = 16;
+
 pub(super) struct Writer {
     pub(super) reader: Arc<Reader>,
     pub(super) pins: Arc<ChunkPins>,
     pub(super) queue: Arc<Queue>,
-    pub(super) clock: Arc<PutClock>,
+    pub(super) clock: PutClock,
     /// Where chunks are appended. None before the first one.
     pub(super) segment: Option<OpenSegment>,
     /// The highest number that is taken.
@@ -129,6 +132,24 @@ impl Writer {
         if self.segment.as_ref().is_some_and(has_room) {
             return Ok(());
         }
+        self.begin_segment()
+    }
+
+    /// The newest segment is not compacted, and on a quiet node it stays the newest. Tells whether another one has begun.
+    pub(super) fn end_segment_if_mostly_unused(&mut self) -> Result<bool, StoreError> {
+        self.catch_up()?;
+        let used = self.reader.index.segments().get(&self.newest).copied();
+        let is_worth_it = used.is_some_and(|used| {
+            let unused = used.end.saturating_sub(used.record_bytes());
+            used.is_mostly_unused() && unused >= self.segment_bytes / EARLY_END_PARTS
+        });
+        if is_worth_it {
+            self.begin_segment()?;
+        }
+        Ok(is_worth_it)
+    }
+
+    fn begin_segment(&mut self) -> Result<(), StoreError> {
         let number = SegmentNumber(self.newest.0 + 1);
         let segment = OpenSegment::create(self.reader.folder(), number);
         let segment = segment.map_err(|error| self.failed(&error))?;

@@ -13,6 +13,7 @@ from cluster import Failed, Skipped
 
 PARTS = {
     "kills": faults.kills,
+    "garbage": faults.garbage,
     "cut": faults.cut,
     "locks": faults.locks,
     "rclone": clients.rclone,
@@ -52,7 +53,7 @@ def run(name, options):
     except Exception as error:  # Whatever a client or library says: the other parts can still run.
         traceback.print_exc()
         outcome, text = "FAILED", f"{type(error).__name__}: {error}"
-    print(f"{outcome:<7} {name:<6} {text} ({time.monotonic() - started:.0f} s)", flush=True)
+    print(f"{outcome:<7} {name:<7} {text} ({time.monotonic() - started:.0f} s)", flush=True)
     return outcome != "FAILED"
 
 

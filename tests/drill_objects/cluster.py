@@ -25,6 +25,9 @@ REGIONS = ("us-east", "eu-west", "ap-south")
 # How long something may take that takes a moment on an idle machine.
 PATIENCE_SECONDS = 120
 
+# The shortest that a node takes.
+GARBAGE_GRACE_MS = 600_000
+
 # Below the ports that systems give to clients: one of these could take that of a node that was killed.
 FIRST_PORT, LAST_PORT = 18800, 32000
 
@@ -139,6 +142,7 @@ class Cluster:
 
     def start(self, over_relay):
         text = 'cluster = "drill-objects"\npartitions = 16\nhttp = { drain_ms = 0 }\n'
+        text += f"objects = {{ garbage_grace_ms = {GARBAGE_GRACE_MS} }}\n"
         for region in REGIONS:
             text += f'\n[[region]]\nid = "{region}"\n'
             for node in self.nodes_of(region):
@@ -150,6 +154,9 @@ class Cluster:
             self.run("certs", "issue", "--region", node.region, "--node", node.name, "--dir", self.certificates)
         if over_relay:
             self.start_relay()
+        self.start_nodes()
+
+    def start_nodes(self):
         for node in self.nodes:
             self.start_node(node)
         for node in self.nodes:
@@ -199,7 +206,7 @@ class Cluster:
         return sum(node.status()["missing_chunks"] for node in self.nodes)
 
     def stop_and_verify(self):
-        """Ends all nodes in order, and has their folders checked. They have converged: none may lack a chunk."""
+        """Ends all nodes in order, and has their folders checked. They have converged: none may lack a chunk. Gives the reports."""
         for node in self.nodes:
             node.process.send_signal(signal.SIGTERM)
         for node in self.nodes:
@@ -209,8 +216,12 @@ class Cluster:
                 raise Failed(f"{node.name} does not end {PATIENCE_SECONDS} s after SIGTERM") from None
             if status:
                 raise Failed(f"{node.name} ended with status {status} after SIGTERM")
-        for node in self.nodes:
-            self.run("verify", "--strict", "--data", node.data)
+        verify = ("verify", "--json", "--strict", "--garbage-grace-ms", GARBAGE_GRACE_MS)
+        return [json.loads(self.run(*verify, "--data", node.data)) for node in self.nodes]
+
+    def chunk_mib(self):
+        """What the files of chunks take on all nodes."""
+        return sum(file.stat().st_size for node in self.nodes for file in (node.data / "chunks").iterdir()) >> 20
 
     def end(self):
         for node in self.nodes:

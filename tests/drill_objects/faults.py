@@ -5,44 +5,88 @@ import hashlib
 import itertools
 import json
 import random
+import sys
 import time
 from concurrent.futures import ThreadPoolExecutor
 
 from botocore.exceptions import ClientError
 
-from cluster import REGIONS, Failed, running, until
+from cluster import GARBAGE_GRACE_MS, REGIONS, Failed, running, until
 from load import bytes_of, make_content, read_everywhere, writing
 
 CUT_KEYS = 30
 LOCK_CLIENTS = 20
 
 
+def kill_while_writing(cluster, kills):
+    """Gives the writers, and the contents that all regions have in the end."""
+    cluster.make_bucket("drill")
+    with writing(cluster, "drill") as writers:
+        for _ in range(kills):
+            time.sleep(random.uniform(0.5, 3))
+            node = random.choice(cluster.nodes)
+            node.kill()
+            time.sleep(random.uniform(0, 2))
+            cluster.start_node(node)
+            until(f"{node.name} serves again", node.serves)
+        time.sleep(1)
+    surprises = [surprise for writer in writers for surprise in writer.surprises]
+    if surprises:
+        raise Failed(f"{len(surprises)} answers are neither success nor 503: {'; '.join(surprises[:3])}")
+    cluster.converge()
+    possible = {key: contents for writer in writers for key, contents in writer.possible.items()}
+    return writers, read_everywhere(cluster, "drill", possible)
+
+
 def kills(options):
     with running(options) as cluster:
-        cluster.make_bucket("drill")
-        with writing(cluster, "drill") as writers:
-            for _ in range(options.kills):
-                time.sleep(random.uniform(0.5, 3))
-                node = random.choice(cluster.nodes)
-                node.kill()
-                time.sleep(random.uniform(0, 2))
-                cluster.start_node(node)
-                until(f"{node.name} serves again", node.serves)
-            time.sleep(1)
-        surprises = [surprise for writer in writers for surprise in writer.surprises]
-        if surprises:
-            raise Failed(f"{len(surprises)} answers are neither success nor 503: {'; '.join(surprises[:3])}")
-        cluster.converge()
-        possible = {key: contents for writer in writers for key, contents in writer.possible.items()}
-        objects = [content for content in read_everywhere(cluster, "drill", possible).values() if content]
+        writers, contents = kill_while_writing(cluster, options.kills)
         cluster.stop_and_verify()
+        objects = [content for content in contents.values() if content]
         mib = sum(size for content in objects for _, size in content) >> 20
         acknowledged = sum(writer.acknowledged for writer in writers)
-        unclear = sum(len(contents) > 1 for contents in possible.values())
+        unclear = sum(len(possible) > 1 for writer in writers for possible in writer.possible.values())
         return (
             f"{options.kills} nodes killed during {acknowledged} acknowledged writes; all regions have the {len(objects)} objects ({mib} MiB), "
             f"{unclear} writes without an answer are there or not; folders verified"
         )
+
+
+def garbage(options):
+    with running(options) as cluster:
+        _, contents = kill_while_writing(cluster, options.kills)
+        contents |= leave_garbage(cluster, contents)
+        before, mib_before = cluster.stop_and_verify(), cluster.chunk_mib()
+        cluster.start_nodes()
+        # A node looks for garbage eight times in the grace time. It takes one look to find it, one for what a manifest has kept, and one is spare.
+        seconds = GARBAGE_GRACE_MS * 11 // 8000
+        print(f"waiting {seconds} s for the grace time", file=sys.stderr, flush=True)
+        time.sleep(seconds)
+        read_everywhere(cluster, "drill", {key: [content] for key, content in contents.items()})
+        after = cluster.stop_and_verify()
+        found, left = ([report["chunks_without_owner"] for report in reports] for reports in (before, after))
+        if not all(found) or any(left):
+            raise Failed(f"the nodes had {found} chunks without an owner, and have {left} after the grace time")
+        kept = [report["chunks"] for report in after]
+        if len(set(kept)) > 1:
+            raise Failed(f"the nodes have the same objects, and {kept} chunks")
+        return (
+            f"{sum(found)} chunks had no owner after {options.kills} kills, and none is left; each node has the same {kept[0]} chunks, "
+            f"and all objects are whole; files of chunks went from {mib_before} to {cluster.chunk_mib()} MiB"
+        )
+
+
+def leave_garbage(cluster, contents):
+    """Deletes most objects, and aborts the uploads whose node was killed. Gives the contents that have changed."""
+    for region in REGIONS:
+        s3 = cluster.nodes_of(region)[0].s3
+        for upload in s3.list_multipart_uploads(Bucket="drill").get("Uploads", []):
+            s3.abort_multipart_upload(Bucket="drill", Key=upload["Key"], UploadId=upload["UploadId"])
+    deleted = [key for number, key in enumerate(sorted(contents)) if number % 4]
+    for key in deleted:
+        cluster.nodes[0].s3.delete_object(Bucket="drill", Key=key)
+    cluster.converge()
+    return dict.fromkeys(deleted)
 
 
 def etag(content):

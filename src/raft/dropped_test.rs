@@ -8,11 +8,16 @@ use std::time::Duration;
 use async_trait::async_trait;
 use bytes::Bytes;
 use futures_util::FutureExt as _;
+use openraft::network::RPCOption;
+use openraft::raft::AppendEntriesRequest;
+use openraft::storage::RaftLogStorage as _;
+use openraft::{RaftNetwork as _, RaftNetworkFactory as _};
 
-use super::log_test_kit::{Machine, PARTITION, id, node};
+use super::log_test_kit::{Machine, PARTITION, id, log_on, node};
 use super::ports::{Agreed, GroupMachine, GroupNetwork, NoAnswer, NotApplied, VotePolicy};
+use super::types::Vote;
 use super::{Group, GroupParts, VOTE_TIMEOUT_MS};
-use crate::model::agreement::{Epoch, MemberId};
+use crate::model::agreement::{Epoch, MemberId, NodeRole};
 use crate::model::hlc::Hlc;
 use crate::model::ids::PartitionId;
 use crate::model::raft::{RaftIndex, Term};
@@ -30,6 +35,8 @@ use crate::wire::snapshot::SnapshotId;
 struct Alone {
     /// Votes that were allowed, and of which it has not heard what came of them.
     open_votes: AtomicUsize,
+    /// Requests that it has sent.
+    sent: AtomicUsize,
 }
 
 #[async_trait]
@@ -41,6 +48,7 @@ impl GroupNetwork for Alone {
         _: GroupRequest,
         _: Duration,
     ) -> Result<GroupAnswer, NoAnswer> {
+        self.sent.fetch_add(1, Ordering::SeqCst);
         Err(NoAnswer("nobody is there".to_owned()))
     }
 
@@ -99,12 +107,12 @@ fn member(name: &str) -> MemberId {
 }
 
 async fn start(machine: &Machine) -> Group {
-    start_with(machine, Arc::default()).await
+    Group::start(parts(machine, &Arc::default())).await.unwrap()
 }
 
-async fn start_with(machine: &Machine, policy: Arc<Alone>) -> Group {
+fn parts(machine: &Machine, alone: &Arc<Alone>) -> GroupParts {
     let initial_members: BTreeSet<MemberId> = ["n1", "n2", "n4"].map(member).into();
-    let parts = GroupParts {
+    GroupParts {
         partition: PARTITION,
         own: member("n4"),
         initial_members,
@@ -112,12 +120,11 @@ async fn start_with(machine: &Machine, policy: Arc<Alone>) -> Group {
         committer: Arc::clone(&machine.committer),
         blocking: BlockingWork::AtOnce,
         entropy: Arc::new(SystemEntropy),
-        network: Arc::<Alone>::default(),
+        network: Arc::<Alone>::clone(alone),
         machine: Arc::<Alone>::default(),
-        policy,
+        policy: Arc::<Alone>::clone(alone),
         entries_kept: 8,
-    };
-    Group::start(parts).await.unwrap()
+    }
 }
 
 /// What becomes of a vote that is asked for, and which last entry the voter names.
@@ -138,7 +145,7 @@ async fn ask(group: &Group, term: u64, last: (u64, u64)) -> (bool, Option<Stored
 async fn a_vote_whose_answer_nobody_waits_for_any_more_is_over() {
     let machine = Machine::in_memory(&MemoryStore::new());
     let policy = Arc::<Alone>::default();
-    let group = start_with(&machine, Arc::clone(&policy)).await;
+    let group = Group::start(parts(&machine, &policy)).await.unwrap();
     let asking = Box::pin(ask(&group, 7, (3, 9))).now_or_never();
     assert!(asking.is_none(), "the vote is on its way to the disk");
     assert_eq!(policy.open_votes.load(Ordering::SeqCst), 0);
@@ -177,6 +184,30 @@ async fn who_has_given_a_copy_up_votes_for_nobody_who_lacks_what_it_had() {
     assert_eq!(ask(&group, 6, (3, 8)).await, (false, Some(had)));
     assert!(ask(&group, 7, (3, 9)).await.0);
     assert!(group.stop().await);
+}
+
+/// Seed 2248 of three nodes.
+#[tokio::test]
+async fn a_former_leader_sends_nothing_on_the_streams_that_openraft_keeps() {
+    let machine = Machine::in_memory(&MemoryStore::new());
+    let mut log = log_on(PARTITION, &machine.store, &machine.committer);
+    let (alone, vote) = (Arc::<Alone>::default(), Vote::new_committed(1, node("n4")));
+    log.save_vote(&vote).await.unwrap();
+    let mut peers = parts(&machine, &alone).peers(&Arc::default(), &log);
+    let mut stream = peers.new_client(node("n2"), &NodeRole::default()).await;
+    // Without the later vote the second would be sent, too.
+    for _ in 0..2 {
+        let empty = AppendEntriesRequest {
+            vote,
+            prev_log_id: None,
+            entries: Vec::new(),
+            leader_commit: None,
+        };
+        let option = RPCOption::new(Duration::from_secs(1));
+        assert!(stream.append_entries(empty, option).await.is_err());
+        assert_eq!(alone.sent.load(Ordering::SeqCst), 1);
+        log.save_vote(&Vote::new(2, node("n1"))).await.unwrap();
+    }
 }
 
 #[tokio::test]

@@ -65,7 +65,7 @@ pub struct GroupParts {
 
 impl GroupParts {
     /// The way to the other members, and a note of what they were told.
-    fn peers(&self, told: &Arc<CommittedTold>, log: &GroupLog) -> RaftPeers {
+    pub(super) fn peers(&self, told: &Arc<CommittedTold>, log: &GroupLog) -> RaftPeers {
         RaftPeers {
             partition: self.partition,
             network: Arc::clone(&self.network),

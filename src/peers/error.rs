@@ -120,4 +120,9 @@ impl CallError {
             is_late: true,
         }
     }
+
+    /// Others may still take a node that starts for the leader that it was. It has done nothing, so the next one may be asked.
+    pub(crate) fn starting(node: NodeId) -> Self {
+        Self::new(format!("node {node} is starting"), false)
+    }
 }

@@ -41,10 +41,12 @@ pub(crate) async fn ask(
     let mut stream = opened.map_err(|error| no_answer(&error, false))?;
     let answered = timeout_at(deadline, exchange(&mut stream, request)).await;
     let answered = answered.map_err(|_| late(true))?;
-    answered.map_err(|error| no_answer(&error, true))
+    let answer = answered.map_err(|error| no_answer(&error, true))?;
+    answer.ok_or_else(|| CallError::starting(node))
 }
 
-async fn exchange(stream: &mut Stream, request: Bytes) -> Result<Bytes, ConnectionError> {
+/// None from a node that starts.
+async fn exchange(stream: &mut Stream, request: Bytes) -> Result<Option<Bytes>, ConnectionError> {
     stream.sender.send(Message::Question(request).encode()).await?;
     let mut answer = BytesMut::new();
     loop {
@@ -58,8 +60,9 @@ async fn exchange(stream: &mut Stream, request: Bytes) -> Result<Bytes, Connecti
             }
             Message::AnswerEnd(end) => {
                 end.map_err(AnswerError)?;
-                return Ok(answer.freeze());
+                return Ok(Some(answer.freeze()));
             }
+            Message::Starting => return Ok(None),
             other => return Err(unexpected(&other, "an answer")),
         }
     }

@@ -45,6 +45,13 @@ pub enum Asked {
     AsHolder,
 }
 
+fn decode_answer(node: NodeId, answer: &[u8]) -> Result<GroupAnswer, CallError> {
+    match GroupAnswer::decode(answer) {
+        Ok(GroupAnswer::Starting) => Err(CallError::starting(node)),
+        decoded => decoded.map_err(|error| CallError::new(error.to_string(), true)),
+    }
+}
+
 impl MultiRaft {
     /// Who can be asked for a partition that is not here, beside those that it was asked of in vain: who leads it, then those who are to
     /// have it, in their order. Where none of them is left, anybody else: while members are being changed, others may still have it.
@@ -110,8 +117,7 @@ impl MultiRaft {
         timeout: Duration,
     ) -> Result<GroupAnswer, CallError> {
         let (connections, body) = (self.connections()?, request.encode());
-        let answer = connections.call(node, partition, body, timeout).await?;
-        GroupAnswer::decode(&answer).map_err(|error| CallError::new(error.to_string(), true))
+        decode_answer(node, &connections.call(node, partition, body, timeout).await?)
     }
 
     /// Sends entries of a group that this node leads to a member, up to `last`. Where a majority has them without it and nobody waits for them
@@ -134,8 +140,7 @@ impl MultiRaft {
         let patience = others.as_ref().map_or(Duration::ZERO, |_| PATIENCE);
         let asked_at = Instant::now();
         let answer = connections.call_patiently(member.node, partition, body, timeout, patience);
-        let answer = GroupAnswer::decode(&answer.await?);
-        let answer = answer.map_err(|error| CallError::new(error.to_string(), true))?;
+        let answer = decode_answer(member.node, &answer.await?)?;
         // `>=`: they have had the entries for so long.
         if let Some(others) = others
             && asked_at.elapsed() >= PATIENCE

@@ -6,8 +6,10 @@ use super::*;
 use crate::model::agreement::ReplicationFactor;
 use crate::model::ids::Incarnation;
 use crate::model::raft::Term;
-use crate::peers::kit_test::{OtherEnd, connect_to};
+use crate::peers::PeerService as _;
+use crate::peers::kit_test::{OtherEnd, connect_to, introduction};
 use crate::region::MultiRaftParts;
+use crate::region::peers::RegionPeers;
 use crate::replication::kit_test::{P, TestNode, next_message};
 use crate::wire::messages::{CallAnswer, CallRequest, Message};
 
@@ -87,4 +89,33 @@ async fn who_is_asked_for_what_it_holds_is_given_up_when_it_is_not_heard_any_mor
     asker.node.clock.set_ms(10_000);
     let error = asking.await.unwrap().unwrap_err();
     assert_eq!(error.reason, "us-2 is not heard any more");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_leader_that_is_starting_again_has_written_nothing() {
+    let mut asker = Asker::start().await;
+    asker.hears_of_leader("us-2", 1);
+    let (leader, context) = (asker.raft.others()[0], &asker.node.context);
+    let (clock, nodes) = (Arc::clone(&context.clock), Arc::clone(&context.nodes));
+    let (starting, _questions) = RegionPeers::open(clock, nodes, context.identity.partitions);
+    let (own, other) = (introduction("us-1"), &mut asker.others[0]);
+    let answering = async {
+        let CallRequest { id, body, .. } = asked(other).await;
+        let result = Ok(starting.answer(own.node, P, body).await.unwrap());
+        let answers = Message::Answers(vec![CallAnswer { id, result }]);
+        other.calls.sender.send(answers.encode()).await.unwrap();
+        let mut stream = other.questions.recv().await.unwrap();
+        let question = next_message(&mut stream).await.unwrap();
+        starting.serve(&own, question, stream).await.unwrap();
+    };
+    let asking = async {
+        for way in [Asked::ToWrite(P), Asked::AsLeader(P)] {
+            let told = asker.raft.call(leader, way, Bytes::new(), Duration::from_secs(5));
+            assert_eq!(
+                told.await,
+                Err(CallError::new("node us-2 is starting".to_owned(), false))
+            );
+        }
+    };
+    tokio::join!(answering, asking);
 }

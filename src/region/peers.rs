@@ -24,6 +24,7 @@ use crate::ports::error_chain;
 use crate::ports::link::{Connection, FrameReceiver, FrameSender, Stream};
 use crate::region::bootstrap::{BootstrapHandle, BootstrapQuestions};
 use crate::region::multi_raft::MultiRaft;
+use crate::wire::group::GroupAnswer;
 use crate::wire::heartbeat::NodeHeartbeat;
 use crate::wire::messages::{Introduction, Message};
 
@@ -73,9 +74,8 @@ impl RegionPeers {
         let _ = self.groups.set(groups);
     }
 
-    fn groups(&self) -> Result<&MultiRaft, AnswerError> {
-        let groups = self.groups.get().map(Arc::as_ref);
-        groups.ok_or_else(|| AnswerError("the region is not bootstrapped yet".to_owned()))
+    fn groups(&self) -> Option<&MultiRaft> {
+        self.groups.get().map(Arc::as_ref)
     }
 
     async fn send_heartbeats(
@@ -125,10 +125,7 @@ impl RegionPeers {
     ) -> Result<(), ConnectionError> {
         exist("a heartbeat", heartbeat.leads.keys().copied(), self.partitions)?;
         self.nodes.heard(&node, self.clock.tick(), Arc::clone(&heartbeat));
-        let acknowledgement = self
-            .groups
-            .get()
-            .and_then(|groups| groups.heard(node, &heartbeat));
+        let acknowledgement = self.groups().and_then(|groups| groups.heard(node, &heartbeat));
         if let Some(acknowledgement) = acknowledgement {
             let frame = Message::AcknowledgeHeartbeat(acknowledgement).encode();
             sender.send(frame).await?;
@@ -190,12 +187,13 @@ impl PeerService for RegionPeers {
         mut stream: Stream,
     ) -> Result<(), ConnectionError> {
         match first {
-            Message::Question(asked) => {
-                let answering = async { self.groups()?.answer_call(theirs.node, &asked).await };
-                question::answer(answering, stream).await;
-            }
+            Message::Question(asked) => match self.groups() {
+                Some(groups) => question::answer(groups.answer_call(theirs.node, &asked), stream).await,
+                // The asker may have given up.
+                None => drop(stream.sender.send(Message::Starting.encode()).await),
+            },
             asked @ (Message::AskRows { .. } | Message::AskDigest { .. }) => {
-                if let Some(groups) = self.groups.get() {
+                if let Some(groups) = self.groups() {
                     serve_rows::serve(&groups.context, theirs.region, asked, &mut stream).await;
                 }
             }
@@ -213,6 +211,9 @@ impl PeerService for RegionPeers {
     }
 
     async fn answer(&self, from: NodeId, partition: PartitionId, body: Bytes) -> Result<Bytes, AnswerError> {
-        Box::pin(self.groups()?.answer(from, partition, body)).await
+        match self.groups() {
+            Some(groups) => Box::pin(groups.answer(from, partition, body)).await,
+            None => Ok(GroupAnswer::Starting.encode()),
+        }
     }
 }

@@ -187,6 +187,8 @@ pub enum GroupAnswer {
     Health(NodeHealth),
     /// To `OwnThrough`.
     OwnThrough(Hlc),
+    /// To any: the node has no groups yet, and has done nothing.
+    Starting,
 }
 
 /// What a leader proposes.

@@ -139,6 +139,7 @@ fn answers_come_back_as_they_were() {
         GroupAnswer::NotTaken(vec![PartitionId(3)]),
         GroupAnswer::HomeDrained(vector()),
         GroupAnswer::ToldAgain,
+        GroupAnswer::Starting,
         GroupAnswer::Groups(vec![LedGroup {
             partition: PartitionId(3),
             vote: vote(),

@@ -309,6 +309,8 @@ pub enum Message {
         /// The leaves under the sums that differ, cut to 64 bits.
         leaves: Vec<(LeafId, u64)>,
     },
+    /// Instead of the answer to a `Question`: the node has no partitions yet, and has done nothing.
+    Starting,
 }
 
 impl Message {
@@ -343,6 +345,7 @@ impl Message {
             Self::Question(_) => "question",
             Self::AnswerPart(_) => "answer-part",
             Self::AnswerEnd(_) => "answer-end",
+            Self::Starting => "starting",
             Self::NodeHeartbeat(_) => "node-heartbeat",
             Self::AcknowledgeHeartbeat(_) => "acknowledge-heartbeat",
             Self::AskBootstrap => "ask-bootstrap",

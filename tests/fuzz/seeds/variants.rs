@@ -91,6 +91,7 @@ fn messages() -> Vec<Seed> {
             vector,
             leaves: vec![(LeafId(5), 7)],
         },
+        Message::Starting,
     ];
     // Two incarnations of one node are no two members.
     let impossible = Message::Bootstrap(BootstrapAnswer {

@@ -1,9 +1,13 @@
 //! The connection to one other node: dialled, kept, and dialled again when it is gone.
+//!
+//! A node that has started anew dials this one, and is dialled back at once. Pauses, and the retransmissions of an attempt that began while
+//! it was away, would cost seconds in which it counts for no majority.
 
 use std::sync::Arc;
 use std::time::Duration;
 
-use tokio::time::sleep;
+use futures_util::future::join;
+use tokio::time::{sleep, timeout};
 
 use crate::context::peer_node::PeerNode;
 use crate::peers::connection::PeerConnection;
@@ -11,17 +15,21 @@ use crate::peers::error::ConnectionError;
 use crate::peers::service::PeerService;
 use crate::peers::{Shared, handshake};
 use crate::ports::error_chain;
-use crate::ports::link::{Connection, DialTarget, Stream};
+use crate::ports::link::{Connection, DialTarget, LinkError, Stream};
 use crate::wire::messages::Introduction;
 
 /// A connection that has lasted so long clears the record of failures.
 const STEADY_MS: u64 = 10_000;
 /// First pause: a node that restarts is back within seconds, and others wait for it.
 const PAUSE_MS_MIN: u64 = 100;
-/// Longest pause inside a region: one handshake each second costs nothing there, and a node that is back is reached at once.
+/// Longest pause inside a region: one handshake each second costs nothing there.
 const PAUSE_MS_MAX: u64 = 1000;
 /// Longest pause between regions.
 const PAUSE_TO_REGION_MS_MAX: u64 = 5000;
+/// An attempt is not begun anew before it is so old: nodes that start together would break each other's off.
+const ANSWER_TIME: Duration = Duration::from_millis(100);
+/// The same between regions.
+const ANSWER_TIME_OF_REGION: Duration = Duration::from_millis(500);
 /// How soon a node is dialled again that has paused the link.
 const PAUSED_THERE: Duration = Duration::from_secs(1);
 /// How often it is looked whether a link is still paused here.
@@ -62,9 +70,9 @@ impl Dialler {
     /// Dials and keeps the connection until it is aborted.
     pub(super) async fn run(self) {
         let (own, PeerNode { region, node }) = (self.shared.own.node, self.node());
-        let longest_ms = match region == self.shared.own.region {
-            true => PAUSE_MS_MAX,
-            false => PAUSE_TO_REGION_MS_MAX,
+        let (longest_ms, answer_time) = match region == self.shared.own.region {
+            true => (PAUSE_MS_MAX, ANSWER_TIME),
+            false => (PAUSE_TO_REGION_MS_MAX, ANSWER_TIME_OF_REGION),
         };
         // In a row; and why the last attempt has failed, as it was logged: the same is not said again and again.
         let (mut failures, mut logged) = (0_u32, None);
@@ -72,7 +80,14 @@ impl Dialler {
             while self.service.is_paused(&self.node()) {
                 sleep(PAUSED_HERE).await;
             }
-            let is_paused_there = match self.dial().await {
+            let boot = self.shared.boot_of(self.node());
+            let restarted = || self.shared.restart_of(self.node(), boot);
+            let connected = tokio::select! {
+                biased;
+                connected = self.shared.network.dial(&self.target) => connected,
+                _ = join(restarted(), sleep(answer_time)) => continue,
+            };
+            let is_paused_there = match self.introduce(connected).await {
                 Ok((connection, control, theirs)) => {
                     tracing::info!(%own, peer = %region, %node, "link to peer is up");
                     logged = None;
@@ -95,18 +110,21 @@ impl Dialler {
                     error.is_paused_by_peer()
                 }
             };
-            sleep(match is_paused_there {
+            let pause = match is_paused_there {
                 true => PAUSED_THERE,
                 false => pause(failures, longest_ms, self.shared.entropy.next_u64()),
-            })
-            .await;
+            };
+            let _ = timeout(pause, restarted()).await;
             failures = failures.saturating_add(1);
         }
     }
 
-    async fn dial(&self) -> Result<(Arc<dyn Connection>, Stream, Introduction), ConnectionError> {
+    async fn introduce(
+        &self,
+        connected: Result<Arc<dyn Connection>, LinkError>,
+    ) -> Result<(Arc<dyn Connection>, Stream, Introduction), ConnectionError> {
         let (own, known) = (&self.shared.own, std::slice::from_ref(&self.target));
-        let connection = self.shared.network.dial(&self.target).await?;
+        let connection = connected?;
         match handshake::introduce(own, known, connection.as_ref()).await {
             Ok((control, theirs)) => Ok((connection, control, theirs)),
             Err(error) => {

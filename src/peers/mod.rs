@@ -37,8 +37,10 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use parking_lot::{Mutex, MutexGuard};
+use tokio::sync::Notify;
 use tokio::task::JoinSet;
 
+use crate::context::peer_node::PeerNode;
 use crate::model::ids::{NodeId, PartitionId, RegionId};
 use crate::peers::connection::PeerConnection;
 use crate::peers::dial::Dialler;
@@ -72,6 +74,10 @@ struct Shared {
     outside: OnceLock<Neighbours>,
     /// Why each node was last refused, as it was logged; at most [`NODES_PER_REGION_MAX`](crate::model::limits::NODES_PER_REGION_MAX).
     refused: Mutex<BTreeMap<NodeId, String>>,
+    /// The boot id with which each node was last let in.
+    boots: Mutex<BTreeMap<PeerNode, u64>>,
+    /// They have changed. No `watch`: that wakes in an order of chance, and a simulated run could not be repeated.
+    booted: Notify,
 }
 
 impl Shared {
@@ -84,6 +90,28 @@ impl Shared {
 
     fn lock_refused(&self) -> MutexGuard<'_, BTreeMap<NodeId, String>> {
         self.refused.lock()
+    }
+
+    fn boot_of(&self, node: PeerNode) -> Option<u64> {
+        self.boots.lock().get(&node).copied()
+    }
+
+    fn note_boot(&self, node: PeerNode, boot_id: u64) {
+        if self.boots.lock().insert(node, boot_id) != Some(boot_id) {
+            self.booted.notify_waiters();
+        }
+    }
+
+    /// Ends when a node has been let in with another boot id than the one that was known.
+    async fn restart_of(&self, node: PeerNode, known: Option<u64>) {
+        loop {
+            // Before the look: a change after it is not missed.
+            let booted = self.booted.notified();
+            if self.boot_of(node) != known {
+                return;
+            }
+            booted.await;
+        }
     }
 
     fn dial(
@@ -131,6 +159,8 @@ impl Peers {
             inside,
             outside: OnceLock::new(),
             refused: Mutex::default(),
+            boots: Mutex::default(),
+            booted: Notify::new(),
         });
         let mut tasks = JoinSet::new();
         let inside = shared.dial(&shared.inside, &mut tasks);

@@ -78,6 +78,21 @@ async fn a_node_that_stops_is_missed_and_reached_again_when_it_is_back() {
 }
 
 #[tokio::test]
+async fn a_node_that_dials_is_dialled_back_though_an_earlier_attempt_hangs() {
+    let region = Region::new();
+    // Nobody answers there.
+    let silent = tokio::net::UdpSocket::bind("127.0.0.1:0").await.unwrap();
+    let address = silent.local_addr().unwrap().to_string();
+    region.addresses.lock().unwrap().insert(node_id("n2"), address);
+    let one = region.start("n1", &["n2"]);
+    within(silent.recv(&mut [0; 2000])).await.unwrap();
+    let two = region.start("n2", &["n1"]);
+    eventually(|| !one.service.dialled.lock().unwrap().is_empty()).await;
+    // Had it waited for the end of that attempt, it would have told of the failure first.
+    assert_eq!(one.service.dialled.lock().unwrap()[&two.id], Ok(()));
+}
+
+#[tokio::test]
 async fn a_stranger_is_refused_and_both_sides_say_why() {
     let region = Region::new();
     let one = region.start("n1", &[]);

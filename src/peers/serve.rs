@@ -55,6 +55,7 @@ impl Shared {
         let welcome = Message::Welcome(self.own.clone()).encode();
         control.sender.send(welcome).await?;
         self.lock_refused().remove(&peer.node);
+        self.note_boot(*peer, theirs.boot_id);
 
         let theirs = Arc::new(theirs);
         let answering = Answering {

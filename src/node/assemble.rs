@@ -8,7 +8,7 @@ use parking_lot::Mutex;
 use ractor::ActorCell;
 use tokio::sync::{Notify, Semaphore};
 use tokio::task::JoinHandle;
-use tokio::time::{Instant, timeout_at};
+use tokio::time::{Instant, sleep_until, timeout_at};
 
 use crate::api::s3::lifecycle;
 use crate::api::{ApiSettings, RequestObserver, Surface};
@@ -61,6 +61,8 @@ use crate::storage::{Identity, NodeChunks};
 
 /// How long actors may take to end; each finishes the message that it is at.
 const ACTORS_TIMEOUT: Duration = Duration::from_secs(5);
+/// The way to the farthest region and back, generously.
+const REGION_ROUND_TRIP: Duration = Duration::from_millis(500);
 
 /// What a node stands on.
 pub struct NodePorts {
@@ -246,7 +248,13 @@ impl Assembly {
         self.scrubber.abort();
         self.objects.abort();
         if let Some(groups) = self.groups {
+            let heard = Instant::now() + self.context.replication.heartbeat_interval + REGION_ROUND_TRIP;
             groups.stop(deadline).await;
+            // Other regions ask this node first until a heartbeat says that it leads nothing. A write that it refuses goes to the next node; of
+            // one that meets a closed connection nobody knows the outcome.
+            if !self.context.peers.is_empty() {
+                sleep_until(heard.min(deadline)).await;
+            }
         }
         self.peers.stop().await;
         self.network.shutdown().await;

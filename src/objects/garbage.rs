@@ -11,7 +11,7 @@ use crate::objects::Objects;
 use crate::ports::chunks::ChunkError;
 use crate::ports::clock::Clock as _;
 
-/// Looks in the grace time: garbage goes so much later at most. Each takes some microseconds for a chunk.
+/// Looks in the grace time: garbage goes two of them later at most. Each takes some microseconds for a chunk.
 pub(crate) const GARBAGE_LOOKS: u32 = 8;
 /// The first look is so long after a start at most: a node that never runs for hours must get rid of garbage, too.
 const FIRST_LOOK: Duration = Duration::from_secs(300);

@@ -89,7 +89,7 @@ fn heartbeat(number: u64, leads: &[(u16, u64)]) -> Arc<NodeHeartbeat> {
         clock: WallTime::from_millis(1000),
         through: Hlc::ZERO,
         leads: leads.collect(),
-        suspects: std::collections::BTreeSet::new(),
+        trusts: std::collections::BTreeSet::new(),
     })
 }
 

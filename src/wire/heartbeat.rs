@@ -4,8 +4,9 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
+use crate::model::agreement::MemberId;
 use crate::model::hlc::{Hlc, WallTime};
-use crate::model::ids::{NodeId, PartitionId};
+use crate::model::ids::PartitionId;
 use crate::model::raft::Term;
 
 /// Names a heartbeat among those of its connection; counts from 1.
@@ -31,8 +32,8 @@ pub struct NodeHeartbeat {
     pub through: Hlc,
     /// The partitions that the sender leads and does not give up, each with the term.
     pub leads: BTreeMap<PartitionId, Term>,
-    /// The nodes of the region that the sender does not hear.
-    pub suspects: BTreeSet<NodeId>,
+    /// The members of the region that the sender knows and hears. It suspects all others.
+    pub trusts: BTreeSet<MemberId>,
 }
 
 /// The answer to a heartbeat. It counts from the moment at which the heartbeat was sent, since that is the only one that its

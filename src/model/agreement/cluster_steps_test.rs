@@ -32,14 +32,14 @@ impl World {
             wanted = process.last_stamp.max(Hlc::from_wall(wall));
             process.last_stamp = wanted;
         }
-        let suspects = process.liveness.suspected(now);
+        let trusts = process.liveness.trusted(now);
         let leading = process.promise.iter().filter(|_| !is_hung);
         let leads: BTreeMap<_, _> = leading.map(|(epoch, _)| (GROUP, epoch.term)).collect();
         let message = Message::Heartbeat {
             sent_at: now,
             leads: leads.clone(),
             wanted,
-            suspects,
+            trusts,
         };
         self.broadcast(number, &message);
         let (term, stamp) = self.acknowledge(number, id, &leads, wanted);
@@ -143,13 +143,13 @@ impl World {
                 sent_at,
                 leads,
                 wanted,
-                suspects,
+                trusts,
             } => {
                 let node = &mut self.nodes[number];
                 let now = node.tick(self.now);
                 let process = node.process.as_mut().unwrap();
                 let groups = leads.keys().copied().collect();
-                process.liveness.heard(now, from_id, groups, suspects);
+                process.liveness.heard(now, from_id, groups, trusts);
                 // In the wild everybody is acknowledged: safety does not rest on it.
                 if self.is_wild || process.liveness.is_mutual(now, from_id) {
                     let (term, stamp) = self.acknowledge(number, from_id, &leads, wanted);

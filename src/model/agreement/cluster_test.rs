@@ -69,7 +69,7 @@ enum Message {
         sent_at: Tick,
         leads: BTreeMap<PartitionId, u64>,
         wanted: Hlc,
-        suspects: BTreeSet<MemberId>,
+        trusts: BTreeSet<MemberId>,
     },
     Acknowledge {
         sent_at: Tick,

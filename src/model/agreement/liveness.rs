@@ -2,7 +2,7 @@
 //! none for groups.
 //!
 //! Nodes tell each other every [`HEARTBEAT_INTERVAL_MS`] that they live, which groups they lead, and which nodes they
-//! suspect. A node alone deposes nobody: a leader is given up when a majority of the group suspects it, so that one that
+//! trust; all others they suspect, also those that they have not learnt of. A node alone deposes nobody: a leader is given up when a majority of the group suspects it, so that one that
 //! has lost only its own way to the leader does not depose it again and again. Instead the leader hands over to one that both reach
 //! ([`Liveness::successor`]).
 //!
@@ -45,7 +45,8 @@ struct Peer {
     suspicion: Suspicion,
     heard_at: Tick,
     leads: BTreeSet<PartitionId>,
-    suspects: BTreeSet<MemberId>,
+    /// Whom it trusts; none before its first heartbeat, until which it suspects nobody.
+    trusts: Option<BTreeSet<MemberId>>,
     /// When another member last had entries before it that were sent to that one later.
     overtaken_at: Option<Tick>,
     /// Since when it has been connected to more nodes than this one.
@@ -63,11 +64,16 @@ impl Peer {
             suspicion,
             heard_at: now,
             leads: BTreeSet::new(),
-            suspects: BTreeSet::new(),
+            trusts: None,
             overtaken_at: None,
             better_connected_at: None,
             declined_at: None,
         }
+    }
+
+    fn suspects(&self, member: MemberId) -> bool {
+        let trusts = self.trusts.as_ref();
+        trusts.is_some_and(|trusts| !trusts.contains(&member))
     }
 
     /// `>=`: both have lasted so long.
@@ -104,7 +110,7 @@ impl Liveness {
         now: Tick,
         from: MemberId,
         leads: BTreeSet<PartitionId>,
-        suspects: BTreeSet<MemberId>,
+        trusts: BTreeSet<MemberId>,
     ) {
         let Some(peer) = self.peers.get_mut(&from) else {
             return;
@@ -112,7 +118,7 @@ impl Liveness {
         peer.suspicion.heard(now);
         peer.heard_at = now;
         peer.leads = leads;
-        peer.suspects = suspects;
+        peer.trusts = Some(trusts);
         // `<`: of two that have lost as many, the leader stays.
         let is_better = self.lost_by(now, from) < self.lost_by(now, self.own);
         if let Some(peer) = self.peers.get_mut(&from) {
@@ -125,7 +131,15 @@ impl Liveness {
         self.peers.get(&member).filter(|peer| !peer.is_silent(now))
     }
 
-    /// What this node's heartbeats say: whom it suspects.
+    /// What this node's heartbeats say: whom it knows and does not suspect. They do not say the opposite, since a node that lags behind
+    /// could not name a new one, and would never be known to have given that up.
+    #[must_use]
+    pub fn trusted(&self, now: Tick) -> BTreeSet<MemberId> {
+        let heard = self.peers.iter().filter(|(_, peer)| !peer.is_silent(now));
+        heard.map(|(member, _)| *member).collect()
+    }
+
+    /// Whom this node knows and does not hear.
     #[must_use]
     pub fn suspected(&self, now: Tick) -> BTreeSet<MemberId> {
         let silent = self.peers.iter().filter(|(_, peer)| peer.is_silent(now));
@@ -137,7 +151,7 @@ impl Liveness {
     #[must_use]
     pub fn is_mutual(&self, now: Tick, member: MemberId) -> bool {
         let peer = self.heard_peer(now, member);
-        peer.is_some_and(|peer| !peer.suspects.contains(&self.own))
+        peer.is_some_and(|peer| !peer.suspects(self.own))
     }
 
     /// Whether two nodes do not hear each other, as far as is known here.
@@ -150,7 +164,7 @@ impl Liveness {
         }
         let suspects = |who: MemberId, of: MemberId| {
             let peer = self.heard_peer(now, who);
-            peer.is_some_and(|peer| peer.suspects.contains(&of))
+            peer.is_some_and(|peer| peer.suspects(of))
         };
         suspects(one, other) || suspects(other, one)
     }

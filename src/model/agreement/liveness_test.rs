@@ -20,20 +20,20 @@ fn members() -> [MemberId; 3] {
     })
 }
 
+fn all_but(suspects: &[MemberId]) -> BTreeSet<MemberId> {
+    let members = members().into_iter();
+    members.filter(|member| !suspects.contains(member)).collect()
+}
+
 /// Node 3 hears node 1, which leads, until `leader_ms`, and node 2 until 3 s; node 2 says whom it suspects.
 fn heard(leader_ms: u64, suspects: &[MemberId]) -> Liveness {
     let [first, second, third] = members();
     let mut liveness = Liveness::new(third, members(), at(0));
     for ms in (100..=3000).step_by(100) {
         if ms <= leader_ms {
-            liveness.heard(at(ms), first, [G].into(), BTreeSet::new());
+            liveness.heard(at(ms), first, [G].into(), all_but(&[]));
         }
-        liveness.heard(
-            at(ms),
-            second,
-            BTreeSet::new(),
-            suspects.iter().copied().collect(),
-        );
+        liveness.heard(at(ms), second, BTreeSet::new(), all_but(suspects));
     }
     liveness
 }
@@ -62,8 +62,8 @@ fn who_was_overtaken_comes_last_for_a_minute_and_who_is_not_heard_does_not_come(
     let [first, second, third] = members();
     let mut liveness = Liveness::new(third, members(), at(0));
     let mut order_at = |ms: u64, overtaken: Option<MemberId>| {
-        liveness.heard(at(ms), first, BTreeSet::new(), BTreeSet::new());
-        liveness.heard(at(ms), second, BTreeSet::new(), BTreeSet::new());
+        liveness.heard(at(ms), first, BTreeSet::new(), all_but(&[]));
+        liveness.heard(at(ms), second, BTreeSet::new(), all_but(&[]));
         if let Some(member) = overtaken {
             liveness.overtaken(at(ms), member);
         }
@@ -84,7 +84,7 @@ fn irregular_heartbeats_make_patient() {
     let [first, second, _] = members();
     let mut liveness = Liveness::new(second, members(), at(0));
     for turn in 1..=50 {
-        liveness.heard(at(turn * 900), first, BTreeSet::new(), BTreeSet::new());
+        liveness.heard(at(turn * 900), first, BTreeSet::new(), all_but(&[]));
     }
     assert!(!liveness.suspected(at(50 * 900 + 1100)).contains(&first));
     assert!(liveness.suspected(at(50 * 900 + 3000)).contains(&first));
@@ -102,12 +102,26 @@ fn a_leader_is_given_up_by_a_majority_only() {
     assert!(is_leaderless(&heard(1000, &[first])));
 }
 
+/// Seed 1488 of three nodes.
+#[test]
+fn a_voter_that_has_not_learnt_of_the_leader_has_given_it_up() {
+    let [_, second, third] = members();
+    let lagging = Liveness::new(second, [second, third], at(3000));
+    let says = |leader_ms| {
+        let mut liveness = heard(leader_ms, &[]);
+        liveness.heard(at(3000), second, BTreeSet::new(), lagging.trusted(at(3000)));
+        is_leaderless(&liveness)
+    };
+    assert!(says(1000));
+    assert!(!says(3000), "it alone deposes nobody");
+}
+
 #[test]
 fn the_last_word_of_a_silent_node_does_not_count() {
     let [first, second, third] = members();
     let mut liveness = Liveness::new(third, members(), at(0));
-    liveness.heard(at(100), first, [G].into(), BTreeSet::new());
-    liveness.heard(at(100), second, BTreeSet::new(), [first].into());
+    liveness.heard(at(100), first, [G].into(), all_but(&[]));
+    liveness.heard(at(100), second, BTreeSet::new(), all_but(&[first]));
     assert!(!is_leaderless(&liveness));
 }
 
@@ -115,7 +129,7 @@ fn the_last_word_of_a_silent_node_does_not_count() {
 fn a_leader_that_hears_nobody_is_given_up_though_it_is_heard() {
     let [first, second, third] = members();
     let mut liveness = heard(2900, &[]);
-    liveness.heard(at(3000), first, [G].into(), [second, third].into());
+    liveness.heard(at(3000), first, [G].into(), all_but(&[second, third]));
     assert!(!liveness.is_mutual(at(3000), first));
     assert!(is_leaderless(&liveness));
 }
@@ -123,7 +137,7 @@ fn a_leader_that_hears_nobody_is_given_up_though_it_is_heard() {
 #[test]
 fn a_leader_that_says_that_it_does_not_lead_is_none() {
     let mut liveness = heard(2900, &[]);
-    liveness.heard(at(3000), members()[0], BTreeSet::new(), BTreeSet::new());
+    liveness.heard(at(3000), members()[0], BTreeSet::new(), all_but(&[]));
     assert!(is_leaderless(&liveness));
 }
 
@@ -133,7 +147,7 @@ fn unknown_and_former_nodes_are_not_minded() {
     let mut liveness = heard(1000, &[first]);
     liveness.set_peers([second, third], at(3000));
     assert!(liveness.suspected(at(3000)).is_empty());
-    liveness.heard(at(3000), first, [G].into(), BTreeSet::new());
+    liveness.heard(at(3000), first, [G].into(), all_but(&[]));
     assert!(is_leaderless(&liveness), "it does not lead here");
     assert!(liveness.is_mutual(at(3000), second), "known as before");
 }
@@ -144,10 +158,10 @@ fn successors(until_ms: u64, is_cut: fn(usize, usize) -> bool) -> [Option<Member
     let members = members();
     let mut nodes = members.map(|own| Liveness::new(own, members, at(0)));
     for ms in (100..=until_ms).step_by(100) {
-        let suspects = [0, 1, 2].map(|node: usize| nodes[node].suspected(at(ms)));
+        let trusts = [0, 1, 2].map(|node: usize| nodes[node].trusted(at(ms)));
         for (from, to) in [(0, 1), (1, 0), (0, 2), (2, 0), (1, 2), (2, 1)] {
             if !(1001..20_000).contains(&ms) || !is_cut(from, to) {
-                nodes[to].heard(at(ms), members[from], BTreeSet::new(), suspects[from].clone());
+                nodes[to].heard(at(ms), members[from], BTreeSet::new(), trusts[from].clone());
             }
         }
     }
@@ -166,7 +180,7 @@ fn who_was_not_elected_when_it_was_handed_a_group_gets_none_for_a_while() {
     let mut liveness = Liveness::new(second, members(), at(0));
     let mut successor = |ms: u64, has_declined: bool| {
         for member in [third, first] {
-            liveness.heard(at(ms), member, BTreeSet::new(), BTreeSet::new());
+            liveness.heard(at(ms), member, BTreeSet::new(), all_but(&[]));
         }
         if has_declined {
             liveness.declined(at(ms), first);

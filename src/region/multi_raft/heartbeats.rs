@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Weak;
 
 use super::{GroupState, MultiRaft};
-use crate::model::agreement::{MemberId, REGION_GROUP};
+use crate::model::agreement::REGION_GROUP;
 use crate::model::hlc::Hlc;
 use crate::model::ids::{NodeId, PartitionId};
 use crate::model::raft::Term;
@@ -21,7 +21,7 @@ impl MultiRaft {
         let is_unreliable = self.look_at_disk(now).is_unreliable();
         let through = self.context.partitions.own_through();
         let mut state = self.lock();
-        let suspects = state.liveness.suspected(now);
+        let trusts = state.liveness.trusted(now);
         let unfit = is_unreliable.then(|| self.unfit(&state, now));
         let gives_up = |group: &GroupState| {
             let unfit = unfit.as_ref();
@@ -60,7 +60,7 @@ impl MultiRaft {
                 .into_iter()
                 .map(|(partition, term)| (partition, Term(term)))
                 .collect(),
-            suspects: suspects.iter().map(|member| member.node).collect(),
+            trusts,
             ..NodeHeartbeat::default()
         }
     }
@@ -83,17 +83,10 @@ impl MultiRaft {
         if self.context.nodes.incarnation(&from) != Some(sender.incarnation) {
             return None;
         }
-        let suspects: Vec<MemberId> = heartbeat
-            .suspects
-            .iter()
-            .filter_map(|node| state.member(*node))
-            .collect();
-        state.liveness.heard(
-            now,
-            sender,
-            leads.keys().copied().collect(),
-            suspects.into_iter().collect(),
-        );
+        let groups = leads.keys().copied().collect();
+        state
+            .liveness
+            .heard(now, sender, groups, heartbeat.trusts.clone());
         let is_mutual = state.liveness.is_mutual(now, sender);
         let (mut except, mut store) = (Vec::new(), None);
         let mut through = Hlc::ZERO;

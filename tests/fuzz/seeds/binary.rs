@@ -98,7 +98,7 @@ fn messages_inside() -> Vec<Message> {
         clock: WallTime::from_micros(1_790_000_000_000_000),
         through,
         leads: (0..22).map(|number| (PartitionId(3 * number), Term(7))).collect(),
-        suspects: ["n3".parse().unwrap()].into(),
+        trusts: [member("n3")].into(),
     };
     let request = |id, body: &'static [u8]| CallRequest {
         id: CallId(id),

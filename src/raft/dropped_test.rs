@@ -27,7 +27,10 @@ use crate::ports::store::{Durability, Family, WriteSet};
 use crate::storage::MemoryStore;
 use crate::wire::group::{CommittedUpto, GroupAnswer, GroupRequest};
 use crate::wire::keys::raft::{self, RaftEntryKey};
-use crate::wire::raft::{StoredDrop, StoredLogId, StoredVote, encode_drop, encode_vote};
+use crate::wire::raft::{
+    StoredApplied, StoredDrop, StoredLogId, StoredMembers, StoredVote, encode_applied, encode_drop,
+    encode_vote,
+};
 use crate::wire::snapshot::SnapshotId;
 
 /// Nobody else is there, nothing is applied, and whatever is asked for may be done.
@@ -208,6 +211,40 @@ async fn a_former_leader_sends_nothing_on_the_streams_that_openraft_keeps() {
         assert_eq!(alone.sent.load(Ordering::SeqCst), 1);
         log.save_vote(&Vote::new(2, node("n1"))).await.unwrap();
     }
+}
+
+/// Seed 1967 of three nodes.
+#[tokio::test]
+async fn a_snapshot_that_openraft_has_not_heard_of_is_taken_when_it_comes_again() {
+    let machine = Machine::in_memory(&MemoryStore::new());
+    let group = start(&machine).await;
+    let members = StoredMembers {
+        voters: vec![[node("n1"), node("n4")].into()],
+        nodes: ["n1", "n4"].map(|name| (node(name), NodeRole::Active)).into(),
+    };
+    let applied = StoredApplied {
+        last: Some(id(3, 55).into()),
+        members_from: Some(id(3, 50).into()),
+        members,
+    };
+    // It is in its place, and its sender has gone.
+    let mut set = WriteSet::new();
+    set.put(Family::Raft, &raft::applied(PARTITION), &encode_applied(&applied));
+    machine.store.write(&[set], Durability::Synced).unwrap();
+    group.raft.trigger().snapshot().await.unwrap();
+    tokio::time::pause();
+    tokio::time::sleep(Duration::from_secs(1)).await;
+
+    let vote = Vote::new_committed(3, node("n1")).into();
+    let id = SnapshotId(1);
+    let installed = group.answer(GroupRequest::Install { id, vote, applied }).await;
+    assert!(
+        matches!(installed, Ok(GroupAnswer::Installed(_))),
+        "{installed:?}"
+    );
+    let committed = group.raft.with_raft_state(|state| state.committed).await;
+    assert_eq!(committed.unwrap().map(|id| id.index), Some(55));
+    assert!(group.stop().await);
 }
 
 #[tokio::test]

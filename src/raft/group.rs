@@ -168,7 +168,7 @@ impl Group {
         parts.policy.begins(partition, vote.as_ref().and_then(epoch_of));
         let told = Arc::new(CommittedTold::default());
         let peers = parts.peers(&told, &log);
-        let machine = StateMachine::new(partition, parts.store, Arc::clone(&parts.machine));
+        let machine = StateMachine::new(partition, parts.store, Arc::clone(&parts.machine), applied);
         let raft = Raft::new(
             RaftNodeId::from(parts.own),
             Arc::new(config(parts.entries_kept)),

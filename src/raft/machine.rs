@@ -25,22 +25,29 @@ pub(super) struct StateMachine {
     partition: PartitionId,
     store: Arc<dyn Store>,
     machine: Arc<dyn GroupMachine>,
-    /// As of the last entry that was handed on; none before the first.
-    applied: Option<StoredApplied>,
+    /// How far openraft knows the partition to be. The store may be further: a snapshot is put into its place before openraft hears of
+    /// it, and it never does where the sender has gone meanwhile.
+    applied: StoredApplied,
 }
 
 impl StateMachine {
-    pub(super) fn new(partition: PartitionId, store: Arc<dyn Store>, machine: Arc<dyn GroupMachine>) -> Self {
+    /// `applied` is what the store says now.
+    pub(super) fn new(
+        partition: PartitionId,
+        store: Arc<dyn Store>,
+        machine: Arc<dyn GroupMachine>,
+        applied: StoredApplied,
+    ) -> Self {
         Self {
             partition,
             store,
             machine,
-            applied: None,
+            applied,
         }
     }
 
-    fn stored(&self) -> Result<StoredApplied, StorageError> {
-        stored_applied(self.store.as_ref(), self.partition)
+    fn snapshot_mark(&self) -> SnapshotBuilder {
+        SnapshotBuilder(meta_of(&self.applied))
     }
 }
 
@@ -68,8 +75,7 @@ impl RaftStateMachine<GroupTypes> for StateMachine {
     type SnapshotBuilder = SnapshotBuilder;
 
     async fn applied_state(&mut self) -> Result<(Option<LogId>, Members), StorageError> {
-        let applied = self.stored()?;
-        Ok((applied.last.map(LogId::from), members_of(&applied)))
+        Ok((self.applied.last.map(LogId::from), members_of(&self.applied)))
     }
 
     async fn apply<I>(&mut self, entries: I) -> Result<Vec<EntryApplied>, StorageError>
@@ -77,10 +83,7 @@ impl RaftStateMachine<GroupTypes> for StateMachine {
         I: IntoIterator<Item = Entry> + OptionalSend,
         I::IntoIter: OptionalSend,
     {
-        let mut applied = match self.applied.take() {
-            Some(applied) => applied,
-            None => self.stored()?,
-        };
+        let mut applied = self.applied.clone();
         let mut agreed = Vec::new();
         for entry in entries {
             let id = entry.log_id.into();
@@ -97,15 +100,12 @@ impl RaftStateMachine<GroupTypes> for StateMachine {
         let count = agreed.len();
         let done = self.machine.apply(agreed).await;
         done.map_err(|error| StorageIoError::write_state_machine(AnyError::new(&error)))?;
-        self.applied = Some(applied);
+        self.applied = applied;
         Ok(vec![EntryApplied; count])
     }
 
     async fn get_snapshot_builder(&mut self) -> SnapshotBuilder {
-        SnapshotBuilder {
-            partition: self.partition,
-            store: Arc::clone(&self.store),
-        }
+        self.snapshot_mark()
     }
 
     async fn begin_receiving_snapshot(&mut self) -> Result<Box<SnapshotData>, StorageError> {
@@ -115,39 +115,35 @@ impl RaftStateMachine<GroupTypes> for StateMachine {
     /// What came was put into its place, durably, before openraft heard of it: so a crash cannot leave a log that begins
     /// after what is applied.
     async fn install_snapshot(&mut self, meta: &Meta, _: Box<SnapshotData>) -> Result<(), StorageError> {
-        self.applied = None;
-        let stored = self.stored()?.last.map(LogId::from);
-        if stored < meta.last_log_id {
+        let stored = stored_applied(self.store.as_ref(), self.partition)?;
+        if stored.last.map(LogId::from) < meta.last_log_id {
             let error = AnyError::error("it was not put into its place");
             return Err(StorageIoError::write_snapshot(None, error).into());
         }
+        self.applied = StoredApplied {
+            last: meta.last_log_id.map(Into::into),
+            members_from: meta.last_membership.log_id().map(Into::into),
+            members: meta.last_membership.membership().into(),
+        };
         Ok(())
     }
 
     async fn get_current_snapshot(&mut self) -> Result<Option<Snapshot<GroupTypes>>, StorageError> {
-        let snapshot = current(self.store.as_ref(), self.partition)?;
+        let snapshot = self.snapshot_mark().build_snapshot().await?;
         Ok(snapshot.meta.last_log_id.is_some().then_some(snapshot))
     }
 }
 
-/// Says what a snapshot would hold: the partition as it is. Nothing is copied before it is sent.
-pub(super) struct SnapshotBuilder {
-    partition: PartitionId,
-    store: Arc<dyn Store>,
-}
+/// Says how far a snapshot would be. Nothing is copied before one is sent.
+pub(super) struct SnapshotBuilder(Meta);
 
 impl RaftSnapshotBuilder<GroupTypes> for SnapshotBuilder {
     async fn build_snapshot(&mut self) -> Result<Snapshot<GroupTypes>, StorageError> {
-        current(self.store.as_ref(), self.partition)
+        Ok(Snapshot {
+            meta: self.0.clone(),
+            snapshot: Box::default(),
+        })
     }
-}
-
-fn current(store: &dyn Store, partition: PartitionId) -> Result<Snapshot<GroupTypes>, StorageError> {
-    let applied = stored_applied(store, partition)?;
-    Ok(Snapshot {
-        meta: meta_of(&applied),
-        snapshot: Box::default(),
-    })
 }
 
 /// What openraft wants to know of a partition that is so far.

@@ -67,12 +67,6 @@ pub struct NodeView {
     pub acknowledged: Option<Arc<Acknowledged>>,
 }
 
-/// A connection that this node has dialled.
-struct Dialled {
-    boot_id: u64,
-    connection: Arc<dyn Connection>,
-}
-
 /// A connection that another node has dialled.
 struct Accepted {
     number: u64,
@@ -81,7 +75,7 @@ struct Accepted {
 
 struct Inner {
     down: Option<Arc<str>>,
-    dialled: Option<Dialled>,
+    dialled: Option<Arc<dyn Connection>>,
     dialled_count: u64,
     accepted: Option<Accepted>,
     accepted_count: u64,
@@ -129,10 +123,7 @@ impl Inner {
         NodeView {
             node,
             down: self.down.clone(),
-            round_trip: self
-                .dialled
-                .as_ref()
-                .map(|dialled| dialled.connection.round_trip()),
+            round_trip: self.dialled.as_ref().map(|dialled| dialled.round_trip()),
             is_accepted: self.accepted.is_some(),
             incarnation: self.incarnation,
             heard_at: self.heard_at,
@@ -218,10 +209,7 @@ impl NodeTable {
             inner.meet(theirs);
             inner.sent = HeartbeatNumber::default();
             inner.unacknowledged.clear();
-            inner.dialled = Some(Dialled {
-                boot_id: theirs.boot_id,
-                connection,
-            });
+            inner.dialled = Some(connection);
         });
     }
 
@@ -242,23 +230,17 @@ impl NodeTable {
     /// Another node has dialled a connection; its number, to take it off again.
     ///
     /// One that it has dialled before is closed: it needs one only, and has given that one up or does not know yet that it
-    /// is gone. So is the one that this node has dialled, if it leads to an earlier boot of the other: a process that was
-    /// killed has closed nothing, and the transport would notice only after seconds of silence.
+    /// is gone.
     pub(crate) fn accepted(&self, theirs: &Introduction, connection: Arc<dyn Connection>) -> u64 {
-        let (mut replaced, mut outlived, mut number) = (None, None, 0);
+        let (mut replaced, mut number) = (None, 0);
         self.update(&theirs.node, |inner| {
             number = inner.accepted_count;
             inner.accepted_count += 1;
             inner.meet(theirs);
             replaced = inner.accepted.replace(Accepted { number, connection });
-            outlived = inner.dialled.take_if(|dialled| dialled.boot_id != theirs.boot_id);
         });
         if let Some(before) = replaced {
             let reason = "a newer connection has taken its place";
-            before.connection.close(CloseCode::Done, reason);
-        }
-        if let Some(before) = outlived {
-            let reason = "the node was started again";
             before.connection.close(CloseCode::Done, reason);
         }
         number

@@ -62,17 +62,9 @@ fn silent() -> Arc<Silent> {
     })
 }
 
-/// How n2 introduces itself after one of its boots.
-fn introduced(boot_id: u64) -> Introduction {
-    Introduction {
-        boot_id,
-        ..introduction("n2")
-    }
-}
-
 fn table() -> NodeTable {
     let table = NodeTable::new([node()]);
-    table.dialled(&introduced(1), silent());
+    table.dialled(&introduction("n2"), silent());
     table
 }
 
@@ -139,7 +131,7 @@ fn a_promise_covers_what_the_heartbeat_named_and_was_not_excepted() {
     let mut other_disk = member();
     other_disk.incarnation.0 += 1;
     assert!(table.acknowledged_by(&other_disk).is_none());
-    let mut emptied = introduced(2);
+    let mut emptied = introduction("n2");
     emptied.incarnation = other_disk.incarnation;
     table.dialled(&emptied, silent());
     assert!(
@@ -157,7 +149,7 @@ fn an_acknowledgement_of_what_was_never_sent_is_refused() {
     assert_eq!(acknowledged_at(&table), None);
     table.acknowledge(&node(), &acknowledgement(1)).unwrap();
     // A new connection counts from 1 again; what was acknowledged on the old one still holds.
-    table.dialled(&introduced(1), silent());
+    table.dialled(&introduction("n2"), silent());
     assert!(table.acknowledge(&node(), &acknowledgement(1)).is_err());
     assert_eq!(acknowledged_at(&table), Some(at(1)));
 }
@@ -210,20 +202,16 @@ fn a_node_that_is_away_shows_why_and_an_unknown_one_nothing() {
 }
 
 #[test]
-fn a_connection_gives_way_to_a_newer_one_and_to_a_newer_boot_of_the_other_node() {
+fn a_connection_gives_way_to_a_newer_one() {
     let table = NodeTable::new([node()]);
-    let [dialled, first, second, third] = [(); 4].map(|()| silent());
+    let [first, second] = [(); 2].map(|()| silent());
     let reason = |connection: &Silent| connection.closed.lock().clone();
     let is_accepted = || table.view(&node(), at(0)).unwrap().is_accepted;
-    table.dialled(&introduced(1), Arc::<Silent>::clone(&dialled));
-    let first_number = table.accepted(&introduced(1), Arc::<Silent>::clone(&first));
-    table.accepted(&introduced(1), Arc::<Silent>::clone(&second));
+    let first_number = table.accepted(&introduction("n2"), Arc::<Silent>::clone(&first));
+    let number = table.accepted(&introduction("n2"), Arc::<Silent>::clone(&second));
     assert_eq!(reason(&first).unwrap(), "a newer connection has taken its place");
-    assert_eq!((reason(&dialled), reason(&second)), (None, None));
     table.not_accepted(&node(), first_number);
     assert!(is_accepted(), "the newer one is still there");
-    let number = table.accepted(&introduced(2), Arc::<Silent>::clone(&third));
-    assert_eq!(reason(&dialled).unwrap(), "the node was started again");
     table.not_accepted(&node(), number);
-    assert!(!is_accepted() && reason(&third).is_none());
+    assert!(!is_accepted() && reason(&second).is_none());
 }

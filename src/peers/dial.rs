@@ -1,7 +1,8 @@
 //! The connection to one other node: dialled, kept, and dialled again when it is gone.
 //!
 //! A node that has started anew dials this one, and is dialled back at once. Pauses, and the retransmissions of an attempt that began while
-//! it was away, would cost seconds in which it counts for no majority.
+//! it was away, would cost seconds in which it counts for no majority. So would the connection to a process that was killed: that has closed
+//! nothing, and the transport notices only after seconds of silence.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -92,7 +93,7 @@ impl Dialler {
                     tracing::info!(%own, peer = %region, %node, "link to peer is up");
                     logged = None;
                     let since = self.shared.clock.tick();
-                    let is_paused = self.keep(connection, control, &theirs).await;
+                    let is_paused = self.keep(connection, control, &theirs, boot).await;
                     // One that breaks at once, time and again, is not dialled as if it had never failed.
                     if self.shared.clock.tick().millis_since(since) >= STEADY_MS {
                         failures = 0;
@@ -135,8 +136,23 @@ impl Dialler {
         }
     }
 
-    /// Uses a connection until it is gone; whether an operator of the other region has paused it.
-    async fn keep(&self, connection: Arc<dyn Connection>, control: Stream, theirs: &Introduction) -> bool {
+    /// Uses a connection until it is gone; whether an operator of the other region has paused it. `boot` of the node was let in last
+    /// before it was dialled.
+    async fn keep(
+        &self,
+        connection: Arc<dyn Connection>,
+        control: Stream,
+        theirs: &Introduction,
+        mut boot: Option<u64>,
+    ) -> bool {
+        let outlived = async {
+            loop {
+                boot = self.shared.restart_of(self.node(), boot).await;
+                if boot != Some(theirs.boot_id) {
+                    break;
+                }
+            }
+        };
         let mut up = Up {
             dialler: self,
             connection: Arc::clone(&connection),
@@ -147,6 +163,7 @@ impl Dialler {
             // is asked: a node with another disk must not answer for the member that it was before.
             biased;
             error = connection.closed() => Err(error.into()),
+            () = outlived => Err(ConnectionError::Restarted),
             ended = self.service.dialled(theirs, &connection, control) => ended,
             ended = self.peer.run(&connection) => ended,
         };

@@ -41,6 +41,9 @@ pub(crate) enum ConnectionError {
     /// By an operator of this region.
     #[error("the link is paused by {0}")]
     Paused(RegionId),
+    /// Another process of the node has dialled this one.
+    #[error("the node was started again")]
+    Restarted,
     #[error("the node stops")]
     Stopping,
 }
@@ -56,7 +59,7 @@ impl ConnectionError {
             | Self::Ended(_)
             | Self::TimedOut(_)
             | Self::Link(LinkError::FrameTooLarge { .. }) => CloseCode::ProtocolViolation,
-            Self::Link(_) | Self::NoAnswer(_) | Self::Stopping => CloseCode::Done,
+            Self::Link(_) | Self::NoAnswer(_) | Self::Restarted | Self::Stopping => CloseCode::Done,
         }
     }
 

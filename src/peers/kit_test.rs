@@ -19,7 +19,7 @@ use crate::peers::service::AnswerError;
 use crate::peers::streams::{next, unexpected};
 use crate::peers::{Neighbours, PeerConnections, PeerService, Peers, question};
 use crate::ports::clock::SystemClock;
-use crate::ports::entropy::SystemEntropy;
+use crate::ports::entropy::{Entropy as _, SystemEntropy};
 use crate::ports::error_chain;
 use crate::ports::link::{
     CloseCode, Connection, DialTarget, FrameReceiver, FrameSender, LinkError, Network, PeerIdentity, Stream,
@@ -268,7 +268,10 @@ impl Region {
         };
         let clock = Arc::new(SystemClock::default());
         let peers = Peers::start(
-            introduction(node),
+            Introduction {
+                boot_id: SystemEntropy.next_u64(),
+                ..introduction(node)
+            },
             clock,
             Arc::new(SystemEntropy),
             network,

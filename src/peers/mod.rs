@@ -102,13 +102,14 @@ impl Shared {
         }
     }
 
-    /// Ends when a node has been let in with another boot id than the one that was known.
-    async fn restart_of(&self, node: PeerNode, known: Option<u64>) {
+    /// Ends when a node has been let in with another boot id than the one that was known; that one.
+    async fn restart_of(&self, node: PeerNode, known: Option<u64>) -> Option<u64> {
         loop {
             // Before the look: a change after it is not missed.
             let booted = self.booted.notified();
-            if self.boot_of(node) != known {
-                return;
+            let boot = self.boot_of(node);
+            if boot != known {
+                return boot;
             }
             booted.await;
         }

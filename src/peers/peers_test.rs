@@ -93,6 +93,22 @@ async fn a_node_that_dials_is_dialled_back_though_an_earlier_attempt_hangs() {
 }
 
 #[tokio::test]
+async fn the_connection_to_a_process_that_has_closed_nothing_ends_when_the_next_one_dials() {
+    let (region, [one, before]) = Region::of_two().await;
+    before.reaches(one.id).await;
+    let (to, peers) = (before.id, one.peers.inside());
+    let under_way = tokio::spawn(async move {
+        let hang = Bytes::from_static(b"hang");
+        peers.call(to, PartitionId(1), hang, LONG).await
+    });
+    eventually(|| before.service.under_way.load(Ordering::SeqCst) == 1).await;
+    let _next = region.start("n2", &["n1"]);
+    let lost = within(under_way).await.unwrap().unwrap_err();
+    assert!(lost.reason.contains("the node was started again"), "{lost}");
+    one.reaches(to).await;
+}
+
+#[tokio::test]
 async fn a_stranger_is_refused_and_both_sides_say_why() {
     let region = Region::new();
     let one = region.start("n1", &[]);

@@ -48,7 +48,7 @@ const CONFIGURE_ATTEMPTS: usize = 5;
 const SAMPLE_INTERVAL: Duration = Duration::from_millis(50);
 /// Between two looks at whether all is equal.
 const LOOK_INTERVAL: Duration = Duration::from_millis(250);
-/// Requests of clients that have given up must have ended too, and those that they then repeat.
+/// Requests of clients that have given up must have ended too.
 const CALM_TIME: Duration = Duration::from_secs(12);
 
 /// What came of a run.
@@ -104,7 +104,7 @@ pub fn run(mix: &Mix, bug: Option<Mutation>, events: Events) -> Report {
     let uploads = Uploads::begin(mix, &mut world);
     let mut nodes = NodeOperator::new(mix, &world);
     safety_phase(mix, &mut world, (&mut chaos, &mut nodes), &history);
-    let settled = liveness_phase(mix, &mut world, (&mut chaos, &mut nodes));
+    let settled = liveness_phase(mix, &mut world, (&mut chaos, &mut nodes), &history);
     if matches!(settled, Settled::After(_)) {
         objects::check(mix, &mut world);
         uploads.check(mix, &mut world);
@@ -286,7 +286,12 @@ fn safety_phase(
 }
 
 /// Heals everything and waits until all regions are equal.
-fn liveness_phase(mix: &Mix, world: &mut World, (chaos, nodes): (&mut Chaos, &mut NodeOperator)) -> Settled {
+fn liveness_phase(
+    mix: &Mix,
+    world: &mut World,
+    (chaos, nodes): (&mut Chaos, &mut NodeOperator),
+    history: &History,
+) -> Settled {
     chaos.heal(world);
     nodes.begin_nothing_more();
     let begun = world.now();
@@ -313,7 +318,8 @@ fn liveness_phase(mix: &Mix, world: &mut World, (chaos, nodes): (&mut Chaos, &mu
                     world.recorder().violated("health", detail);
                     return Settled::After(waited);
                 }
-                None if waited > CALM_TIME => {
+                // A client may still repeat a write, which would be made between the last reads of two regions.
+                None if waited > CALM_TIME && (is_late || history.have_all_ended()) => {
                     let waited_ms = waited.as_millis();
                     world
                         .recorder()

@@ -215,8 +215,10 @@ impl NodeOperator {
     /// The nodes that have not read the present file.
     fn behind(&self, world: &World) -> Vec<Site> {
         let mut sites = world.sites();
-        // What was removed may refuse it, for the sake of members that it knows.
-        sites.retain(|site| world.membership(*site) != Membership::Removed);
+        // What was removed may refuse it, for the sake of members that it knows. But the region may need it to the end of its removal:
+        // where it does not start, it gets the file, as its error says.
+        let is_stuck = |site: Site| world.has_refused_to_start(site) && !world.serves(site);
+        sites.retain(|site| world.membership(*site) != Membership::Removed || is_stuck(*site));
         sites.retain(|site| {
             let is_old = |cluster: &Arc<ClusterConfig>| !Arc::ptr_eq(cluster, &self.file);
             is_old(&world.machine(*site).cluster)
@@ -245,6 +247,16 @@ impl NodeOperator {
             world.stop(site);
             self.boots.push((now + DOWN, site));
         }
+    }
+
+    fn is_rolled(&mut self, world: &mut World, number: usize) -> bool {
+        let region = self.operators[number].region;
+        let is_rolled = self.behind(world).iter().all(|site| site.region != region);
+        // Nodes refuse a file that lacks a member, and say that it must be removed first. One that lagged may have shown it as gone.
+        if !is_rolled && self.is_over {
+            self.settle(world, number);
+        }
+        is_rolled
     }
 
     fn write_file(&mut self, number: usize, numbers: BTreeSet<u64>) {
@@ -287,7 +299,7 @@ impl NodeOperator {
         let region = self.operators[number].region;
         match step {
             Step::File(numbers) => self.write_file(number, numbers),
-            Step::Rolled => return self.behind(world).iter().all(|site| site.region != region),
+            Step::Rolled => return self.is_rolled(world, number),
             Step::Prepare(site) => return self.prepare(world, site),
             Step::Want(site, Some(role)) => {
                 self.operators[number].wanted.roles.insert(site, role);

@@ -88,6 +88,12 @@ impl History {
         self.state.lock().operations[id.0 as usize].outcome.clone()
     }
 
+    /// Whether no operation is under way.
+    pub fn have_all_ended(&self) -> bool {
+        let state = self.state.lock();
+        state.operations.iter().all(|operation| operation.ended.is_some())
+    }
+
     /// All of them.
     pub fn operations(&self) -> Vec<Operation> {
         self.state.lock().operations.clone()

@@ -52,6 +52,7 @@ struct Node {
     process: Option<Process>,
     /// The process does not run until then.
     frozen_until: Option<Moment>,
+    has_refused_to_start: bool,
     /// The number of the last boot, counted over all nodes.
     boot: Option<u64>,
     /// Those of its lost disks: the second in which each began.
@@ -126,6 +127,7 @@ impl World {
                 },
                 process: None,
                 frozen_until: None,
+                has_refused_to_start: false,
                 boot: None,
                 lost_incarnations: Vec::new(),
             };
@@ -239,6 +241,11 @@ impl World {
         self.node(site).process.is_some()
     }
 
+    /// Whether the last process of a node that has ended by itself could not start.
+    pub fn has_refused_to_start(&self, site: Site) -> bool {
+        self.node(site).has_refused_to_start
+    }
+
     /// Boots the process of a node, if it has none.
     pub fn boot(&mut self, site: Site) {
         if self.is_up(site) || self.membership(site) == Membership::Spare {
@@ -327,6 +334,7 @@ impl World {
             if let Some(ended) = ended {
                 // What could not start has not told whether it has dealt with a torn write: the log still shows it.
                 node.machine.has_torn_tail |= ended == Ended::NotStarted && process.begins_anew;
+                node.has_refused_to_start = ended == Ended::NotStarted;
                 // The next process opens the store anew, and finds there what this one could not tell whether it was made.
                 node.bury(&self.doors);
             }

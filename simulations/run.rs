@@ -366,8 +366,9 @@ fn difference(world: &World) -> Result<(), String> {
 /// Looks at what must stay bounded.
 fn sample(mix: &Mix, world: &World) {
     let (recorder, sites) = (world.recorder(), world.sites());
-    // What is on its way between the regions; held against what all pairs together may have unacknowledged.
-    let pairs = sites.len() * (sites.len() - 1);
+    // What is on its way between the regions; held against what all pairs together may have unacknowledged. Where one node is
+    // left, bytes may still be on their way to one that has gone.
+    let pairs = (sites.len() * (sites.len() - 1)).max(1);
     let limit = pairs * (limits::UNACKED_BYTES_MAX + limits::FRAME_BYTES_MAX);
     let bytes = world.fabric().bytes_under_way();
     recorder.gauge(sites[0].region, "bytes between all regions", bytes, limit as u64);

@@ -22,9 +22,9 @@ use crate::wire::heartbeat::{Acknowledgement, NodeHeartbeat};
 use crate::wire::snapshot::SnapshotId;
 
 /// The newest protocol that this version speaks.
-pub const PROTOCOL_VERSION: u16 = 9;
+pub const PROTOCOL_VERSION: u16 = 10;
 /// The oldest that it speaks: what is newer is not sent to a node that speaks no other.
-pub const PROTOCOL_VERSION_MIN: u16 = 9;
+pub const PROTOCOL_VERSION_MIN: u16 = 10;
 /// A commit, named by its partition and last change, and the spans of traces that it has ended.
 pub type TracedCommit = (PartitionId, Dot, Vec<TraceContext>);
 

@@ -136,8 +136,8 @@ impl Dialler {
         }
     }
 
-    /// Uses a connection until it is gone; whether an operator of the other region has paused it. `boot` of the node was let in last
-    /// before it was dialled.
+    /// Uses a connection until it is gone; whether an operator of the other region has paused it. `boot` is the boot id that the
+    /// node had when it last dialled this one, as known before this connection was dialled.
     async fn keep(
         &self,
         connection: Arc<dyn Connection>,

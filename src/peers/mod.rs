@@ -102,7 +102,7 @@ impl Shared {
         }
     }
 
-    /// Ends when a node has been let in with another boot id than the one that was known; that one.
+    /// Waits until a node has been let in with another boot id than `known`, and returns the new one.
     async fn restart_of(&self, node: PeerNode, known: Option<u64>) -> Option<u64> {
         loop {
             // Before the look: a change after it is not missed.

@@ -2,9 +2,9 @@
 //! none for groups.
 //!
 //! Nodes tell each other every [`HEARTBEAT_INTERVAL_MS`] that they live, which groups they lead, and which nodes they
-//! trust; all others they suspect, also those that they have not learnt of. A node alone deposes nobody: a leader is given up when a majority of the group suspects it, so that one that
-//! has lost only its own way to the leader does not depose it again and again. Instead the leader hands over to one that both reach
-//! ([`Liveness::successor`]).
+//! trust; all others they suspect, also those that they have not learnt of. A node alone deposes nobody: a leader is
+//! given up when a majority of the group suspects it, so that one that has lost only its own way to the leader does not
+//! depose it again and again. Instead the leader hands over to one that both reach ([`Liveness::successor`]).
 //!
 //! Silence is judged by phi accrual (Hayashibara et al. 2004), and never before [`VOTE_PROMISE_MS`] have passed: who
 //! says that it suspects a node has no promise to it left, so that the votes that follow are not refused.
@@ -131,8 +131,8 @@ impl Liveness {
         self.peers.get(&member).filter(|peer| !peer.is_silent(now))
     }
 
-    /// What this node's heartbeats say: whom it knows and does not suspect. They do not say the opposite, since a node that lags behind
-    /// could not name a new one, and would never be known to have given that up.
+    /// What this node's heartbeats say: whom it knows and does not suspect. A list of suspects would not do: a node that
+    /// has not learnt of a new leader could not name it, and would never count towards giving it up.
     #[must_use]
     pub fn trusted(&self, now: Tick) -> BTreeSet<MemberId> {
         let heard = self.peers.iter().filter(|(_, peer)| !peer.is_silent(now));

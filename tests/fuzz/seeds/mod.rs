@@ -2,6 +2,7 @@
 //! them as they are, since a changed encoding would make the corpus one of refused inputs without a word.
 
 mod binary;
+mod messages;
 mod peer_requests;
 mod text;
 mod values;
@@ -13,7 +14,7 @@ pub(crate) type Seed = (&'static str, String, Vec<u8>);
 /// All inputs that can be made again. Certificates are not among them: each has keys of its own.
 pub(crate) fn all() -> Vec<Seed> {
     [
-        binary::messages(),
+        messages::messages(),
         peer_requests::all(),
         binary::stored(),
         binary::snapshots(),

@@ -53,6 +53,7 @@ fn refused(error: &ChangeNodeError) -> RegionError {
         | ChangeNodeError::LastNode(_)
         | ChangeNodeError::FewerCopies { .. } => RegionError::Conflict(text),
         ChangeNodeError::NotReached(_)
+        | ChangeNodeError::NoLeader(_)
         | ChangeNodeError::TooManySilent { .. }
         | ChangeNodeError::UnderWay => RegionError::unavailable(text),
         ChangeNodeError::Unknown(_) => RegionError::Unavailable {

@@ -133,7 +133,7 @@ impl MultiRaft {
             let leader = self
                 .leader_of(REGION_GROUP)
                 .await
-                .map_err(|error| ChangeNodeError::Unknown(error.to_string()))?;
+                .map_err(|error| ChangeNodeError::NoLeader(error.to_string()))?;
             let changed = if leader == self.own.node {
                 self.change_node_here(node, change).await
             } else {

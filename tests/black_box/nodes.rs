@@ -367,6 +367,9 @@ async fn who_is_missing_is_named_and_without_a_majority_traffic_is_sent_elsewher
         check(is_named, refused.text())
     })
     .await;
+    let removing = ["node", "remove", &gone, "--endpoint", &nodes[0].url()];
+    let refused = tokio::task::block_in_place(|| atoll(&removing)).says(&["Nothing was done"]);
+    assert!(!refused.err.contains("may or may not"), "{}", refused.err);
     let eventual = [("atoll-consistency", "eventual")];
     let read = nodes[0].try_call("GET", path, &eventual, Vec::new());
     assert_eq!(read.await.unwrap().expect(200).text(), "probe");

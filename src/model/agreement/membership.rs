@@ -115,6 +115,9 @@ pub enum ChangeNodeError {
     /// The leader was lost, or the group has failed.
     #[error("the change may or may not have been made: {0}; `atoll node list` shows what holds")]
     Unknown(String),
+    /// There is no leader to ask; the text says why, and what to do.
+    #[error("{0}")]
+    NoLeader(String),
 }
 
 /// The members of a group, with their roles where it is that of the region.

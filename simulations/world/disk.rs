@@ -10,7 +10,7 @@ use atoll::model::ids::Key;
 use atoll::model::placement::hashed_part;
 use atoll::model::record::RecordType;
 use atoll::ports::store::{
-    Committer, Completion, Durability, Family, Mutation, Store, StoreError, StoreView, Visit, WriteSet,
+    Committer, Completion, Durability, Family, Store, StoreError, StoreView, Update, Visit, WriteSet,
 };
 use atoll::storage::{ChunkMemory, CommitQueue, FailedWrite, MemoryStore};
 use atoll::wire::keys::digest::{DigestKey, decode_sum, encode_sum};
@@ -178,16 +178,16 @@ impl SimDisk {
             family == Family::Rows && key.windows(STRAY.len()).any(|part| part == STRAY.as_bytes())
         };
         let all = || sets.iter().flat_map(WriteSet::iter);
-        all().find(|(family, done)| matches!(done, Mutation::Delete { key } if is_stray(*family, key)))?;
+        all().find(|(family, done)| matches!(done, Update::Delete { key } if is_stray(*family, key)))?;
         let (mut state, mut set) = (self.state.lock(), WriteSet::new());
-        for (family, mutation) in all() {
-            match mutation {
-                Mutation::Put { key, value } => set.put(family, key, value),
-                Mutation::DeleteRange { from, to } => set.delete_range(family, from, to),
-                Mutation::Delete { key } if state.stuck_rows.remove(key) => {
+        for (family, update) in all() {
+            match update {
+                Update::Put { key, value } => set.put(family, key, value),
+                Update::DeleteRange { from, to } => set.delete_range(family, from, to),
+                Update::Delete { key } if state.stuck_rows.remove(key) => {
                     self.recorder.reached("removal of a stray row lost");
                 }
-                Mutation::Delete { key } => {
+                Update::Delete { key } => {
                     state.stray_rows_removed += u64::from(is_stray(family, key));
                     set.delete(family, key);
                 }

@@ -13,7 +13,7 @@ use atoll::model::partition::PartitionState;
 use atoll::model::raft::Term;
 use atoll::model::replication::leadership::Leads;
 use atoll::model::vector::VersionVector;
-use atoll::ports::store::{Family, Mutation, WriteSet};
+use atoll::ports::store::{Family, Update, WriteSet};
 use atoll::wire::codec::DecodeError;
 use atoll::wire::keys::log::LogKey;
 use atoll::wire::keys::{meta, raft};
@@ -272,8 +272,8 @@ impl Recorder {
         for set in sets {
             self.note_joined(site, set);
         }
-        for (family, mutation) in sets.iter().flat_map(WriteSet::iter) {
-            let Mutation::Put { key, value } = mutation else {
+        for (family, update) in sets.iter().flat_map(WriteSet::iter) {
+            let Update::Put { key, value } = update else {
                 continue;
             };
             match family {
@@ -345,8 +345,8 @@ impl Recorder {
     /// filled. All commits that the state covers then count as logged there, in the order in which they were made.
     fn note_joined(&self, site: Site, set: &WriteSet) {
         let puts = || {
-            set.iter().filter_map(|(family, mutation)| match mutation {
-                Mutation::Put { key, value } if family == Family::Meta => Some((key, value)),
+            set.iter().filter_map(|(family, update)| match update {
+                Update::Put { key, value } if family == Family::Meta => Some((key, value)),
                 _ => None,
             })
         };

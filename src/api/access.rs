@@ -1,4 +1,5 @@
-//! Who asks, which namespace they mean, and whether they may: the one check of every request, before anything of it is done or read.
+//! Who asks, which namespace they mean, and whether their role allows it: the first check of each request to `/v1`, before anything of it is done
+//! or read. What policies say of records is checked when the request was read (`context/policies.rs`). S3 has `s3/access.rs`.
 //!
 //! Keys stand in `Authorization: Bearer ID.SECRET`. What a secret is compared with takes as long for one that is nearly right, and no error
 //! repeats what was given.
@@ -55,7 +56,7 @@ pub(crate) async fn check(
     let access = &api.region.context().access;
     let shown = headers::single(headers, &header::AUTHORIZATION)?;
     let caller = match (shown, &access.rules.auth_key) {
-        (Some(shown), Some(auth_key)) => holder(api, auth_key, shown, asker).await?,
+        (Some(shown), Some(auth_key)) => authenticate(api, auth_key, shown, asker).await?,
         // A node that has no keys cannot tell a right one from a wrong one, and gives nothing for it.
         _ => stranger(api, headers)?,
     };
@@ -164,7 +165,7 @@ const AUTH_KEY_LOST: &str = "clients of this cluster have keys, but this node ha
      certificates, and start it again; or say in regions.toml what may be done without a key (docs/security.md)";
 
 /// Whoever shows a key, or a login made from `auth.key`.
-async fn holder(
+async fn authenticate(
     api: &Api,
     auth_key: &AuthKey,
     shown: &HeaderValue,

@@ -1,4 +1,4 @@
-//! Limits of the command line as a client (STYLE 17). The store's own limits are in [`crate::model::limits`].
+//! Limits of the command line as a client. The store's own limits are in [`crate::model::limits`].
 
 use std::time::Duration;
 

@@ -1,7 +1,7 @@
 //! The optional tables of `regions.toml`: what each option means, its name, range and default.
 //!
 //! Options of one cluster should be equal in all regions, but nothing here decides how a conflict is resolved, so
-//! regions that differ still converge (DESIGN rule 8).
+//! regions that differ still converge (design rule 8).
 
 use std::path::PathBuf;
 use std::time::Duration;

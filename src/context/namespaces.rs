@@ -1,4 +1,4 @@
-//! How namespaces are configured, as this node knows it. Writes take their policy from here; apply never looks here (DESIGN rule 8).
+//! How namespaces are configured, as this node knows it. Writes take their policy from here; apply never looks here (design rule 8).
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

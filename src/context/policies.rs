@@ -49,7 +49,7 @@ impl NodeContext {
     }
 
     /// Why this node does not do for somebody what it is asked, also by another node for its client; none if it does. What is not known here is
-    /// believed: a key may be new.
+    /// believed: a key may be new. So this authenticates nobody: whoever takes the request from the client must have done that.
     pub fn objection(&self, request: &Request) -> Option<String> {
         let principal = request.principal;
         let grant = match principal {

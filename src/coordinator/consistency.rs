@@ -142,7 +142,7 @@ impl<'a> Guard<'a> {
         }
         if !request.session.is_empty() {
             // Boxed, here and below: most requests need no room for it.
-            if let Some(elsewhere) = Box::pin(self.wait_for_session()).await? {
+            if let Some(elsewhere) = Box::pin(self.wait_or_fall_back()).await? {
                 return Ok(Some(elsewhere));
             }
             if request.is_write() {
@@ -171,7 +171,7 @@ impl<'a> Guard<'a> {
     }
 
     /// Waits until what the session has seen is here; or names a region that can answer instead.
-    async fn wait_for_session(&self) -> Result<Option<RegionId>, RegionError> {
+    async fn wait_or_fall_back(&self) -> Result<Option<RegionId>, RegionError> {
         let (execution, request) = (self.execution, self.execution.request);
         let (region, scope, deadline) = (execution.region, execution.scope, execution.deadline);
         // Where only the home may answer, it waits.

@@ -16,11 +16,13 @@ mod chunks;
 mod consistency;
 mod forward;
 mod gather;
+mod global_quorum;
 mod homes;
 mod local;
 mod local_guarantees;
 mod nodes;
 mod peers;
+mod sessions;
 mod usage;
 
 use std::time::Duration;

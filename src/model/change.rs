@@ -1,7 +1,7 @@
 //! Changes and commits: what the log holds and regions exchange.
 //!
 //! A change is a mergeable delta, never a command: every region and every replay applies the same thing. It carries
-//! the policy it was made under (DESIGN rule 8). The order of the variants is persisted: append only.
+//! the policy it was made under (design rule 8). The order of the variants is persisted: append only.
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize, Serializer};
@@ -190,7 +190,7 @@ pub struct Stamped<'a> {
 }
 
 impl Stamped<'_> {
-    /// Whether this change was made with knowledge of `other`; if not, the two are concurrent (DESIGN rule 3).
+    /// Whether this change was made with knowledge of `other`; if not, the two are concurrent (design rule 3).
     #[must_use]
     pub fn has_seen(&self, other: &Dot) -> bool {
         if other.replica == self.dot.replica {

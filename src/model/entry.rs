@@ -15,7 +15,7 @@ pub type DecidedOutcome = (IdempotencyScope, Remembered);
 /// An outcome that may have expired: when it was decided, and under what.
 pub type AgedOutcome = (WallTime, IdempotencyScope);
 
-/// An entry. Applying it looks at rows and entry alone: no clock, no configuration (DESIGN rule 8).
+/// An entry. Applying it looks at rows and entry alone: no clock, no configuration (design rule 8).
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Entry {
     /// When it was prepared, by the clock of the node that did.

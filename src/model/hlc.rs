@@ -2,7 +2,7 @@
 //! causality.
 //!
 //! Invariant 9: stamps that one clock gives out only grow, whatever physical time does. Nothing restamps a stored
-//! version (DESIGN rule 7). `uhlc` reads its clock through a plain function; here that function returns the `now` that
+//! version (design rule 7). `uhlc` reads its clock through a plain function; here that function returns the `now` that
 //! was passed in, so that the model stays a function of its arguments.
 
 use std::cell::Cell;

@@ -1,4 +1,4 @@
-//! Names and numbers that identify things, each a type of its own (STYLE: newtypes for every identifier).
+//! Names and numbers that identify things, each a type of its own.
 //!
 //! Parsed once at the edge; inside, a value of these types is valid by construction.
 
@@ -54,7 +54,7 @@ pub enum NameError {
 }
 
 /// A number that a region gets anew when it is created, restored from a backup or re-admitted, so that a dot is
-/// never used twice (LESSONS 5).
+/// never used twice (lesson 5).
 ///
 /// It is the time of that event, in seconds since the Unix epoch: unique without asking anybody, also when the folder
 /// that knew the one before is lost, or is an old copy.

@@ -1,4 +1,4 @@
-//! Every limit of the store, each with the reason for its number (DESIGN rule 11: nothing is unbounded). Here are those of data and
+//! Every limit of the store, each with the reason for its number (design rule 11: nothing is unbounded). Here are those of data and
 //! clusters, and in the files below all others, under the same path.
 
 mod access;
@@ -83,7 +83,7 @@ pub const IDEMPOTENCY_SWEEP_MAX: usize = COMMIT_CHANGES_MAX;
 /// milliseconds by mistake.
 pub const TTL_SECONDS_MAX: u64 = 10 * 365 * 24 * 60 * 60;
 
-/// Versions that one register row keeps under the policy `siblings` (LESSONS 4): 32 regions writing at once.
+/// Versions that one register row keeps under the policy `siblings` (lesson 4): 32 regions writing at once.
 pub const SIBLINGS_MAX: usize = 64;
 
 /// Versions that one write says it has seen: no register has more, since each region stops its own writers at

@@ -48,7 +48,7 @@ pub enum CommitRefusal {
     )]
     Overlap { first: Dot, last_seq: Seq, applied: Seq },
     /// A peer sends changes of this very replica that this replica has not made: it has lost a part of its log, as after
-    /// a restore from a backup, and would use their seqs again (LESSONS 5).
+    /// a restore from a backup, and would use their seqs again (lesson 5).
     #[error(
         "commit {first} is this region's own, but it has made none beyond seq {applied}: a part of its data was lost; re-admit {} as a new incarnation",
         .first.replica

@@ -1,7 +1,7 @@
 //! Dots and version vectors: `crdts::Dot` and `crdts::VClock` over [`ReplicaId`].
 //!
 //! A partition's vector holds, for each replica, the highest seq up to which ALL of its changes were applied. It is
-//! the causal context of every row (DESIGN rule 2), so rows carry dots only.
+//! the causal context of every row (design rule 2), so rows carry dots only.
 
 use std::fmt;
 

@@ -1,6 +1,6 @@
 //! Apply and prepare: rows + commits → new rows, losers and summaries, as an overlay that is written or dropped whole.
 //!
-//! Apply is a function of the rows and the commit alone (DESIGN rule 8): it looks up no configuration, no clock and no
+//! Apply is a function of the rows and the commit alone (design rule 8): it looks up no configuration, no clock and no
 //! node-local fact. Prepare turns client operations into a commit and applies its changes at once, so that the next
 //! operation of the entry sees them.
 

@@ -1,4 +1,4 @@
-//! Asking other regions for commits that are missing here (DESIGN rule 5): first their origin, then whoever is known to
+//! Asking other regions for commits that are missing here (design rule 5): first their origin, then whoever is known to
 //! have them, then everybody else. This is the one way by which a region sends commits of another one, so what comes is held against
 //! what was asked for (decision 0034).
 

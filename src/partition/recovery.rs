@@ -157,7 +157,7 @@ impl PartitionEngine {
         }
     }
 
-    /// Stops the partition for good, loudly; others go on (LESSONS 12).
+    /// Stops the partition for good, loudly; others go on (lesson 12).
     pub(super) fn stop(&mut self, why: String) {
         if !matches!(self.trouble, Some(Trouble::Stopped(_))) {
             tracing::error!(region = %self.context.identity.region, partition = %self.partition, %why, "partition stopped");

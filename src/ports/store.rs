@@ -8,7 +8,7 @@ use std::path::PathBuf;
 
 use bytes::Bytes;
 
-pub use crate::ports::write_set::{Mutation, WriteSet};
+pub use crate::ports::write_set::{Update, WriteSet};
 
 /// A column family. The names are persisted: never rename one.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]

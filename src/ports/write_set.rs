@@ -5,7 +5,7 @@ use crate::ports::store::Family;
 
 /// One change to one family, as a view into a [`WriteSet`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Mutation<'a> {
+pub enum Update<'a> {
     /// Sets a key.
     Put {
         /// The key.
@@ -43,7 +43,7 @@ struct Operation {
     end: usize,
 }
 
-/// Mutations that take effect together or not at all, in order. Kept in one buffer: a commit touches half a dozen keys.
+/// Updates that take effect together or not at all, in order. Kept in one buffer: a commit touches half a dozen keys.
 #[derive(Debug, Default, Clone, PartialEq, Eq)]
 pub struct WriteSet {
     operations: Vec<Operation>,
@@ -84,7 +84,7 @@ impl WriteSet {
         self.is_urgent = true;
     }
 
-    /// Adds the mutations of another set behind those of this one.
+    /// Adds the updates of another set behind those of this one.
     pub fn append(&mut self, other: Self) {
         self.is_urgent |= other.is_urgent;
         let offset = self.buffer.len();
@@ -117,23 +117,23 @@ impl WriteSet {
         });
     }
 
-    /// The mutations in order.
-    pub fn iter(&self) -> impl Iterator<Item = (Family, Mutation<'_>)> {
+    /// The updates in order.
+    pub fn iter(&self) -> impl Iterator<Item = (Family, Update<'_>)> {
         self.operations.iter().map(|operation| {
             let first = &self.buffer[operation.start..operation.middle];
             let second = &self.buffer[operation.middle..operation.end];
-            let mutation = match operation.kind {
-                Kind::Put => Mutation::Put {
+            let update = match operation.kind {
+                Kind::Put => Update::Put {
                     key: first,
                     value: second,
                 },
-                Kind::Delete => Mutation::Delete { key: first },
-                Kind::DeleteRange => Mutation::DeleteRange {
+                Kind::Delete => Update::Delete { key: first },
+                Kind::DeleteRange => Update::DeleteRange {
                     from: first,
                     to: second,
                 },
             };
-            (operation.family, mutation)
+            (operation.family, update)
         })
     }
 
@@ -192,13 +192,13 @@ mod tests {
             [
                 (
                     Family::Rows,
-                    Mutation::Put {
+                    Update::Put {
                         key: b"k",
                         value: b"v"
                     }
                 ),
-                (Family::Names, Mutation::Delete { key: b"n" }),
-                (Family::Log, Mutation::DeleteRange { from: b"a", to: b"b" }),
+                (Family::Names, Update::Delete { key: b"n" }),
+                (Family::Log, Update::DeleteRange { from: b"a", to: b"b" }),
             ]
         );
         assert_eq!(set.size_bytes(), 5);
@@ -209,7 +209,7 @@ mod tests {
         let (mut set, mut plain) = (WriteSet::new(), WriteSet::new());
         set.trim(Family::Meta, b"k");
         plain.delete(Family::Meta, b"k");
-        let range = Mutation::DeleteRange {
+        let range = Update::DeleteRange {
             from: b"k",
             to: b"k\0",
         };
@@ -263,19 +263,19 @@ mod tests {
         let expected = [
             (
                 Family::Rows,
-                Mutation::Put {
+                Update::Put {
                     key: b"k",
                     value: b"v",
                 },
             ),
             (
                 Family::Meta,
-                Mutation::Put {
+                Update::Put {
                     key: b"key",
                     value: b"",
                 },
             ),
-            (Family::Names, Mutation::Delete { key: b"n" }),
+            (Family::Names, Update::Delete { key: b"n" }),
         ];
         assert_eq!(all, expected);
     }

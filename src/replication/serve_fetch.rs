@@ -1,5 +1,5 @@
 //! Answering a request for commits that another region misses: they are read from the log as they stand there, whoever has
-//! made them (DESIGN rule 5).
+//! made them (design rule 5).
 
 use std::ops::ControlFlow;
 use std::sync::Arc;

@@ -20,7 +20,7 @@ const CHECKS: &[Check] = &[
     what_was_put_is_got_per_family,
     keys_and_values_are_any_bytes,
     values_of_4_mib_fit,
-    mutations_of_a_set_take_effect_in_order,
+    updates_of_a_set_take_effect_in_order,
     sets_of_a_write_take_effect_in_order,
     a_range_ends_before_its_end,
     an_inverted_or_empty_range_is_nothing,
@@ -113,7 +113,7 @@ fn values_of_4_mib_fit(lab: &mut dyn Lab) {
     assert!(get(lab.store(), b"large") == Some(value));
 }
 
-fn mutations_of_a_set_take_effect_in_order(lab: &mut dyn Lab) {
+fn updates_of_a_set_take_effect_in_order(lab: &mut dyn Lab) {
     let store = lab.store();
     put(store, b"b", b"before");
     write(store, |set| {

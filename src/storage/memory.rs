@@ -13,7 +13,7 @@ use bytes::Bytes;
 use parking_lot::{Mutex, MutexGuard};
 
 use crate::ports::store::{
-    Durability, Family, Mutation, Page, PageBuilder, Store, StoreError, StoreView, Visit, WriteSet,
+    Durability, Family, Page, PageBuilder, Store, StoreError, StoreView, Update, Visit, WriteSet,
 };
 
 type Rows = BTreeMap<Bytes, Bytes>;
@@ -35,19 +35,19 @@ impl Tables {
 
     fn apply(&mut self, sets: &[WriteSet]) -> Before {
         let mut before = Before::new();
-        for (family, mutation) in sets.iter().flat_map(WriteSet::iter) {
+        for (family, update) in sets.iter().flat_map(WriteSet::iter) {
             let rows = self.rows_mut(family);
-            match mutation {
-                Mutation::Put { key, value } => {
+            match update {
+                Update::Put { key, value } => {
                     let key = Bytes::copy_from_slice(key);
                     let replaced = rows.insert(key.clone(), Bytes::copy_from_slice(value));
                     before.push((family, key, replaced));
                 }
-                Mutation::Delete { key } => {
+                Update::Delete { key } => {
                     let removed = rows.remove_entry(key);
                     before.extend(removed.map(|(key, value)| (family, key, Some(value))));
                 }
-                Mutation::DeleteRange { from, to } if from < to => {
+                Update::DeleteRange { from, to } if from < to => {
                     let inside = rows.range::<[u8], _>(half_open(from, to));
                     let keys: Vec<Bytes> = inside.map(|(key, _)| key.clone()).collect();
                     for key in keys {
@@ -55,7 +55,7 @@ impl Tables {
                         before.push((family, key, removed));
                     }
                 }
-                Mutation::DeleteRange { .. } => {}
+                Update::DeleteRange { .. } => {}
             }
         }
         before

@@ -25,7 +25,7 @@ use super::rocks_view::Views;
 use super::torn_tail;
 use super::wal_tail::TruncatedTail;
 use crate::model::limits;
-use crate::ports::store::{Durability, Family, Mutation, Store, StoreError, StoreView, Visit, WriteSet};
+use crate::ports::store::{Durability, Family, Store, StoreError, StoreView, Update, Visit, WriteSet};
 
 /// So many files at level 0 of a family slow writes down; the default of RocksDB.
 const SLOWDOWN_FILES: u32 = 20;
@@ -282,14 +282,14 @@ impl RocksStore {
         // With room for what RocksDB puts around keys and values: growing step by step would copy all of it several times.
         let bytes: usize = sets.iter().map(WriteSet::size_bytes).sum();
         let mut batch = WriteBatch::with_capacity_bytes(bytes + bytes / 8 + 64);
-        for (family, mutation) in sets.iter().flat_map(WriteSet::iter) {
+        for (family, update) in sets.iter().flat_map(WriteSet::iter) {
             let family = handle(db, family);
-            match mutation {
-                Mutation::Put { key, value } => batch.put_cf(family, key, value),
-                Mutation::Delete { key } => batch.delete_cf(family, key),
+            match update {
+                Update::Put { key, value } => batch.put_cf(family, key, value),
+                Update::Delete { key } => batch.delete_cf(family, key),
                 // RocksDB takes an inverted range into its log, and then fails on it at every start.
-                Mutation::DeleteRange { from, to } if from >= to => {}
-                Mutation::DeleteRange { from, to } => batch.delete_range_cf(family, from, to),
+                Update::DeleteRange { from, to } if from >= to => {}
+                Update::DeleteRange { from, to } => batch.delete_range_cf(family, from, to),
             }
         }
         batch

@@ -1,4 +1,4 @@
-//! What a partition holds of remote commits until they can be applied: exactly once, in order, causally (DESIGN
+//! What a partition holds of remote commits until they can be applied: exactly once, in order, causally (design
 //! rule 2). Says what is missing when waiting does not help (rule 5).
 //!
 //! Each region may fill its share of the room only. Commits of two regions often depend on each other in turns; if one
@@ -45,7 +45,7 @@ pub struct Missing {
     pub first_seq: Seq,
     /// The last one known to be missing.
     pub last_seq: Seq,
-    /// The region that sent what depends on them, and so has them (DESIGN rule 9).
+    /// The region that sent what depends on them, and so has them (design rule 9).
     pub holder: RegionId,
 }
 

@@ -1,5 +1,5 @@
 //! How far this region's view of a peer is behind: 0 when it has all that the peer says it has, and true when not
-//! (LESSONS 11: an idle stream must not look like lag, nor a dead one like none).
+//! (lesson 11: an idle stream must not look like lag, nor a dead one like none).
 
 use std::collections::BTreeMap;
 

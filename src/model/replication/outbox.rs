@@ -4,7 +4,7 @@
 //! lasts; a new connection starts from what the peer says then, which is less if it has lost data. It never covers changes that were not made
 //! yet ([`Outbox::bound`]). What is on its way is bounded by changes and bytes, for all partitions together and for each, so that
 //! one that does not move cannot stop the others; of each also by commits, since the peer holds back only so many. The log itself is the
-//! queue (LESSONS 9). Partitions that a peer names and that do not exist are ignored: no peer may cause a panic.
+//! queue (lesson 9). Partitions that a peer names and that do not exist are ignored: no peer may cause a panic.
 
 use std::collections::VecDeque;
 
@@ -25,7 +25,7 @@ struct InFlight {
 pub enum Hold {
     /// The peer refused for now; it is tried again then.
     Until(Tick),
-    /// The peer cannot apply an entry: only this partition stops, until the link is made anew (LESSONS 12).
+    /// The peer cannot apply an entry: only this partition stops, until the link is made anew (lesson 12).
     Stopped(String),
     /// The log no longer has what the peer needs next. Lifted when the peer gets it from elsewhere.
     Resync,

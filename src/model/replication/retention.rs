@@ -1,4 +1,4 @@
-//! What the log may forget (DESIGN rule 9): entries that every peer's watermark covers; and, when the log would pass
+//! What the log may forget (design rule 9): entries that every peer's watermark covers; and, when the log would pass
 //! its limit, the oldest ones, which turns the peers that still need them to `resync` instead of filling the disk.
 
 use serde::{Deserialize, Serialize};

@@ -1,7 +1,7 @@
 //! The types of records: what clients may ask of each ([`Operation`]), what regions tell each other ([`Delta`]), and what is stored
 //! ([`Row`]). A new type enters in these lists, and has its rules (`RowRules`) in a file beside this one.
 //!
-//! Rules are pure functions of the row and the change alone (DESIGN rule 8). Rows are canonical: the same changes give the same bytes, in
+//! Rules are pure functions of the row and the change alone (design rule 8). Rows are canonical: the same changes give the same bytes, in
 //! whatever causal order they came. The order of all variants is persisted: append only.
 
 pub mod counter;

@@ -14,7 +14,7 @@ use crate::model::object::{ChunkId, ChunkRef, ObjectBytes, ObjectVersion, null_v
 use crate::model::record::Version;
 use crate::model::replication::retention::Cutter;
 use crate::model::request::{Operation, Precondition, WriteRequest};
-use crate::ports::store::{Durability, Mutation, Store as _};
+use crate::ports::store::{Durability, Store as _, Update};
 use crate::storage::MemoryStore;
 use crate::storage::partition::{expired_outcomes, marks_from};
 use crate::wire::group::{decode_entry, encode_entry};
@@ -278,8 +278,8 @@ fn cuts_of_a_log_remove_all_of_it_in_ranges_that_do_not_overlap() {
         })
         .unwrap();
         let built = node.build(now, |builder| builder.cut_log(cutter.finish().unwrap()));
-        for (family, mutation) in built.writes.iter() {
-            if let Mutation::DeleteRange { from, to } = mutation {
+        for (family, update) in built.writes.iter() {
+            if let Update::DeleteRange { from, to } = update {
                 ranges.push((family, from.to_vec(), to.to_vec()));
             }
         }

@@ -1,0 +1,173 @@
+//! The level `global_quorum`: a write waits until a majority of regions has it, and a read first gets what a majority has (decision 0015).
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::StreamExt as _;
+use futures_util::stream::FuturesUnordered;
+
+use crate::context::link::Link;
+use crate::context::peer_region::{self, PeerRegion};
+use crate::coordinator::local::LocalRegion;
+use crate::coordinator::local_guarantees::SHIPMENT_TIMEOUT;
+use crate::model::ids::{PartitionId, RegionId};
+use crate::model::mutation::{self, Mutation};
+use crate::model::partition_set::PartitionScope;
+use crate::model::replication::leadership::RegionAnswers;
+use crate::model::vector::{Dot, VersionVector};
+use crate::partition::PartitionMessage;
+use crate::peers::question::ask_vectors;
+
+impl LocalRegion {
+    /// Waits until a majority of regions has durably applied all that this one had committed at the call.
+    pub async fn wait_for_majority(&self, scope: PartitionScope) {
+        let context = &self.parts.context;
+        for shipper in self.parts.shippers.iter() {
+            shipper.ship_now();
+        }
+        if mutation::is_on(Mutation::AnswerBeforeMajority) {
+            return;
+        }
+        let own = context.name.replica();
+        for partition in self.partitions_of(scope) {
+            let mut last: Vec<Dot> = context.partitions.read(partition, |view| {
+                let made_here = |change: &Dot| change.replica.region == own.region;
+                view.vector.iter().filter(made_here).collect()
+            });
+            // A change of this incarnation depends on those of earlier ones. Without one, a write that is repeated is theirs.
+            if last.iter().any(|change| change.replica == own) {
+                last.retain(|change| change.replica == own);
+            }
+            loop {
+                let mut acknowledged = std::pin::pin!(context.acknowledged.notified());
+                // Before the look: an acknowledgement after it is not missed.
+                acknowledged.as_mut().enable();
+                let count = |change| 1 + peer_region::count_with(&context.peers, partition, change);
+                let majority = peer_region::majority(&context.peers);
+                if last.iter().all(|change| count(change) >= majority) {
+                    break;
+                }
+                acknowledged.await;
+            }
+        }
+    }
+
+    /// Waits until everything is here that a majority of regions has acknowledged before the call.
+    pub async fn catch_up_with_majority(&self, scope: PartitionScope) {
+        if mutation::is_on(Mutation::ReadAlone) {
+            return;
+        }
+        let mut holders: BTreeMap<PartitionId, BTreeMap<RegionId, VersionVector>> = BTreeMap::new();
+        for (peer, vectors) in self.ask_others(scope).await {
+            for (partition, vector) in vectors {
+                // A peer may name what does not exist.
+                if self.partitions_of(scope).any(|asked| asked == partition) {
+                    holders.entry(partition).or_default().insert(peer, vector);
+                }
+            }
+        }
+        for (partition, holders) in holders {
+            self.catch_up(partition, &holders).await;
+        }
+    }
+
+    /// What others besides this region have applied, of as many as make a majority with it.
+    async fn ask_others(
+        &self,
+        scope: PartitionScope,
+    ) -> Vec<(RegionId, BTreeMap<PartitionId, VersionVector>)> {
+        let asked = match scope {
+            PartitionScope::Partition(partition) => vec![partition],
+            PartitionScope::All => Vec::new(),
+            PartitionScope::These(part) => part.iter().collect(),
+        };
+        let wanted = peer_region::majority(&self.parts.context.peers) - 1;
+        let context = &self.parts.context;
+        let mut asking: FuturesUnordered<_> = context
+            .peers
+            .iter()
+            .map(|peer| {
+                let asked = asked.clone();
+                let reached: Vec<_> = self.partitions_of(scope).collect();
+                async move { (peer.region(), ask_region(peer, asked, reached).await) }
+            })
+            .collect();
+        let mut answers = Vec::new();
+        while answers.len() < wanted {
+            match asking.next().await {
+                Some(answer) => answers.push(answer),
+                None => break, // No other regions: `wanted` is 0 then.
+            }
+        }
+        answers
+    }
+
+    /// Waits until a partition has applied a vector, and asks for what does not come by itself.
+    async fn catch_up(&self, partition: PartitionId, holders: &BTreeMap<RegionId, VersionVector>) {
+        let context = &self.parts.context;
+        let mut wanted = VersionVector::new();
+        for vector in holders.values() {
+            wanted.merge(vector);
+        }
+        loop {
+            let waiting = context.partitions.wait_until(partition, |view| {
+                view.is_elsewhere || view.vector.covers_all(&wanted)
+            });
+            if tokio::time::timeout(SHIPMENT_TIMEOUT, waiting).await.is_ok() {
+                return;
+            }
+            for (holder, vector) in holders {
+                // Only a leader may fetch, and judge what it lacks; the others get it from there.
+                if !context.groups.leads(partition) {
+                    continue;
+                }
+                let message = PartitionMessage::CatchUp {
+                    holder: *holder,
+                    vector: vector.clone(),
+                };
+                self.parts.partitions[usize::from(partition.0)].send(message);
+            }
+        }
+    }
+}
+
+/// What a region has applied: its nodes are asked, and each answers for what it leads, until all that was asked for is
+/// answered. A node that hangs keeps nobody waiting that is answered by another; the caller bounds the time.
+async fn ask_region(
+    region: &PeerRegion,
+    asked: Vec<PartitionId>,
+    reached: Vec<PartitionId>,
+) -> BTreeMap<PartitionId, VersionVector> {
+    let ask = |link: Arc<Link>, pause: Duration| {
+        let asked = asked.clone();
+        async move {
+            if !pause.is_zero() {
+                tokio::time::sleep(pause).await;
+            }
+            let answer = match link.outbound() {
+                Some(connection) => ask_vectors(connection.as_ref(), asked).await.ok(),
+                None => None,
+            };
+            (link, answer)
+        }
+    };
+    let mut answers = RegionAnswers::new(reached);
+    let links = region.links().iter();
+    let mut asking: FuturesUnordered<_> = links.map(|link| ask(Arc::clone(link), Duration::ZERO)).collect();
+    while let Some((link, answer)) = asking.next().await {
+        if let Some(told) = answer {
+            answers.take(&told.leads, told.vectors);
+            if answers.is_complete() {
+                break;
+            }
+        }
+        // The link may come back while the client waits, or the leadership come to the node.
+        asking.push(ask(link, SHIPMENT_TIMEOUT));
+    }
+    answers.into_vectors()
+}
+
+#[cfg(test)]
+#[path = "global_quorum_test.rs"]
+mod tests;

@@ -1,7 +1,7 @@
 # The image of Atoll for people with a registry:
 #   docker build -f deploy/Dockerfile --build-arg REVISION=$(git rev-parse HEAD) -t atoll:local .
 # Where none can be reached, scripts/image makes an equal one from the locally compiled program
-# (docs/decisions/0019-images-without-a-registry.md). RocksDB is compiled here: half an hour on two cores.
+# (docs/decisions/0019-images-without-a-registry.md). RocksDB is compiled here, and Atoll twice: some 35 minutes on two cores.
 
 FROM rust:1.95-bookworm AS builder
 RUN apt-get update \
@@ -9,9 +9,10 @@ RUN apt-get update \
     && rm -rf /var/lib/apt/lists/*
 WORKDIR /src
 COPY . .
-RUN cargo rustc --locked --release --bin atoll -- -C link-arg=-Wl,--emit-relocs
-# Where that fails the image has the program as it was linked: it works, and needs more processor time.
-RUN scripts/bolt target/release/atoll /atoll || strip --strip-all -o /atoll target/release/atoll
+# Where one of these two fails the image has the program without what it gains: it works, and needs more processor time.
+RUN scripts/pgo /linked \
+    || { cargo rustc --locked --release --bin atoll -- -C link-arg=-Wl,--emit-relocs && cp target/release/atoll /linked; }
+RUN scripts/bolt /linked /atoll || strip --strip-all -o /atoll /linked
 RUN mkdir /data
 
 # Holds glibc, libgcc and libstdc++, which the program loads, and nothing that could be run but it.

@@ -45,6 +45,20 @@ build_release() {
   cargo rustc --locked --release --bin atoll -- "$@"
 }
 
+# llvm_tool NAME PACKAGE: where a program of LLVM really is, since some look for their libraries beside their own name. Installs its
+# package on Debian when this runs as root.
+llvm_tool() {
+  local found
+  if ! command -v "$1-19" "$1" >/dev/null && [ "$(id -u)" -eq 0 ] && command -v apt-get >/dev/null; then
+    { apt-get update && apt-get install -y --no-install-recommends "$2"; } >/dev/null 2>&1 || true
+  fi
+  if ! found=$(command -v "$1-19" || command -v "$1"); then
+    echo "scripts/$(basename "$0"): $1 is missing (Debian: apt-get install $2)" >&2
+    return 1
+  fi
+  realpath "$found"
+}
+
 # Prints the comment at the top of the calling script, which is its help.
 print_help() {
   sed -n '2,/^[^#]/{/^#/!d; s/^# \{0,1\}//; p}' "$root/scripts/$(basename "$0")"

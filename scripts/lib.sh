@@ -46,10 +46,10 @@ build_release() {
 }
 
 # llvm_tool NAME PACKAGE: where a program of LLVM really is, since some look for their libraries beside their own name. Installs its
-# package on Debian when this runs as root.
+# package on Debian when this runs as root: the one without a number in its name is too old there.
 llvm_tool() {
   local found
-  if ! command -v "$1-19" "$1" >/dev/null && [ "$(id -u)" -eq 0 ] && command -v apt-get >/dev/null; then
+  if ! command -v "$1-19" >/dev/null && [ "$(id -u)" -eq 0 ] && command -v apt-get >/dev/null; then
     { apt-get update && apt-get install -y --no-install-recommends "$2"; } >/dev/null 2>&1 || true
   fi
   if ! found=$(command -v "$1-19" || command -v "$1"); then

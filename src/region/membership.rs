@@ -129,11 +129,19 @@ impl MultiRaft {
     }
 
     async fn try_change_node(&self, node: NodeId, change: NodeChange) -> Result<(), ChangeNodeError> {
+        let mut was_asked = false;
         loop {
             let leader = self
                 .leader_of(REGION_GROUP)
                 .await
-                .map_err(|error| ChangeNodeError::NoLeader(error.to_string()))?;
+                .map_err(|error| match was_asked {
+                    // Who says that it does not lead may have appended the change before it was deposed.
+                    true => {
+                        ChangeNodeError::Unknown("the leader was lost, and no other one is known".to_owned())
+                    }
+                    false => ChangeNodeError::NoLeader(error.to_string()),
+                })?;
+            was_asked = true;
             let changed = if leader == self.own.node {
                 self.change_node_here(node, change).await
             } else {

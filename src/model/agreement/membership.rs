@@ -115,7 +115,7 @@ pub enum ChangeNodeError {
     /// The leader was lost, or the group has failed.
     #[error("the change may or may not have been made: {0}; `atoll node list` shows what holds")]
     Unknown(String),
-    /// There is no leader to ask; the text says why, and what to do.
+    /// No leader was asked, since there is none; the text says why, and what to do.
     #[error("{0}")]
     NoLeader(String),
 }

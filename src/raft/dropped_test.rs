@@ -1,6 +1,7 @@
-//! One member whom nobody answers. Its votes: it knows what others have counted on where it has given a copy up, and none stays open.
+//! One member whom nobody answers, or late. Its votes: it knows what others have counted on where it has given a copy up, and none stays open.
 
 use std::collections::BTreeSet;
+use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
@@ -13,9 +14,9 @@ use openraft::raft::AppendEntriesRequest;
 use openraft::storage::RaftLogStorage as _;
 use openraft::{RaftNetwork as _, RaftNetworkFactory as _};
 
-use super::log_test_kit::{Machine, PARTITION, id, log_on, node};
+use super::log_test_kit::{Machine, PARTITION, entries, id, log_on, node};
 use super::ports::{Agreed, GroupMachine, GroupNetwork, NoAnswer, NotApplied, VotePolicy};
-use super::types::Vote;
+use super::types::{GroupTypes, Vote};
 use super::{Group, GroupParts, VOTE_TIMEOUT_MS};
 use crate::model::agreement::{Epoch, MemberId, NodeRole};
 use crate::model::hlc::Hlc;
@@ -25,7 +26,7 @@ use crate::ports::blocking::BlockingWork;
 use crate::ports::entropy::SystemEntropy;
 use crate::ports::store::{Durability, Family, WriteSet};
 use crate::storage::MemoryStore;
-use crate::wire::group::{CommittedUpto, GroupAnswer, GroupRequest};
+use crate::wire::group::{Appended, CommittedUpto, GroupAnswer, GroupRequest};
 use crate::wire::keys::raft::{self, RaftEntryKey};
 use crate::wire::raft::{
     StoredApplied, StoredDrop, StoredLogId, StoredMembers, StoredVote, encode_applied, encode_drop,
@@ -40,6 +41,8 @@ struct Alone {
     open_votes: AtomicUsize,
     /// Requests that it has sent.
     sent: AtomicUsize,
+    /// How long another member takes to append, if one is there after all.
+    answers_after: Option<Duration>,
 }
 
 #[async_trait]
@@ -49,10 +52,12 @@ impl GroupNetwork for Alone {
         _: MemberId,
         _: PartitionId,
         _: GroupRequest,
-        _: Duration,
+        timeout: Duration,
     ) -> Result<GroupAnswer, NoAnswer> {
         self.sent.fetch_add(1, Ordering::SeqCst);
-        Err(NoAnswer("nobody is there".to_owned()))
+        let in_time = self.answers_after.filter(|after| *after <= timeout);
+        let answer = in_time.map(|_| GroupAnswer::Appended(Appended::All));
+        answer.ok_or_else(|| NoAnswer("nobody has answered in time".to_owned()))
     }
 
     fn tell(&self, _: MemberId, _: CommittedUpto) {}
@@ -189,6 +194,16 @@ async fn who_has_given_a_copy_up_votes_for_nobody_who_lacks_what_it_had() {
     assert!(group.stop().await);
 }
 
+/// What openraft has a leader send: these entries, and how far entries are agreed on.
+fn append(indexes: Range<u64>, committed: Option<u64>) -> AppendEntriesRequest<GroupTypes> {
+    AppendEntriesRequest {
+        vote: Vote::new_committed(1, node("n4")),
+        prev_log_id: indexes.start.checked_sub(1).map(|index| id(1, index)),
+        entries: entries(1, indexes),
+        leader_commit: committed.map(|index| id(1, index)),
+    }
+}
+
 /// Seed 2248 of three nodes.
 #[tokio::test]
 async fn a_former_leader_sends_nothing_on_the_streams_that_openraft_keeps() {
@@ -200,16 +215,27 @@ async fn a_former_leader_sends_nothing_on_the_streams_that_openraft_keeps() {
     let mut stream = peers.new_client(node("n2"), &NodeRole::default()).await;
     // Without the later vote the second would be sent, too.
     for _ in 0..2 {
-        let empty = AppendEntriesRequest {
-            vote,
-            prev_log_id: None,
-            entries: Vec::new(),
-            leader_commit: None,
-        };
         let option = RPCOption::new(Duration::from_secs(1));
-        assert!(stream.append_entries(empty, option).await.is_err());
+        assert!(stream.append_entries(append(0..0, None), option).await.is_err());
         assert_eq!(alone.sent.load(Ordering::SeqCst), 1);
         log.save_vote(&Vote::new(2, node("n1"))).await.unwrap();
+    }
+}
+
+/// Sent again and again, large entries filled a slow link for good.
+#[tokio::test]
+async fn entries_are_waited_for_however_slow_the_link_is_and_heartbeats_are_not() {
+    let machine = Machine::in_memory(&MemoryStore::new());
+    let log = log_on(PARTITION, &machine.store, &machine.committer);
+    let slow = Arc::new(Alone {
+        answers_after: Some(Duration::from_secs(30)),
+        ..Alone::default()
+    });
+    let mut peers = parts(&machine, &slow).peers(&Arc::default(), &log);
+    let mut stream = peers.new_client(node("n2"), &NodeRole::default()).await;
+    for (indexes, is_waited_for) in [(0..0, false), (0..1, true)] {
+        let answer = stream.append_entries(append(indexes, None), RPCOption::new(Duration::ZERO));
+        assert_eq!(answer.await.is_ok(), is_waited_for);
     }
 }
 

@@ -19,14 +19,18 @@ use super::sending::Sending;
 use super::types::{GroupTypes, LogId, Vote, epoch_of};
 use crate::model::agreement::{MemberId, NodeRole};
 use crate::model::ids::PartitionId;
+use crate::model::limits;
 use crate::model::raft::{RaftIndex, RaftNodeId};
 use crate::wire::group::{Appended, CommittedUpto, GroupAnswer, GroupRequest};
 use crate::wire::raft::StoredEntry;
 
 type RpcError = RPCError<RaftNodeId, NodeRole, RaftError<RaftNodeId>>;
 
-/// How long a member may take to append. Then entries are sent again, which costs nothing where they are there already.
-const APPEND_TIMEOUT: Duration = Duration::from_millis(600);
+/// How long a member may take with entries or a part of a snapshot: as long as can be. A connection loses nothing unless it ends, which fails
+/// the request at once. So what is late is still on its way, and a second copy would only wait behind it, be later still, and so on for ever.
+pub(super) const TRANSFER_TIMEOUT: Duration = Duration::from_millis(limits::CALL_TIMEOUT_MS_MAX);
+/// How long it may take with a message without entries. Each read without a lease sends one, and they must not pile up.
+const HEARTBEAT_TIMEOUT: Duration = Duration::from_millis(600);
 
 /// What one member was told, by the number of entries that were agreed on.
 #[derive(Debug, Default)]
@@ -190,6 +194,10 @@ impl RaftNetwork<GroupTypes> for RaftPeer {
             return Ok(AppendEntriesResponse::Success);
         }
         let last = rpc.entries.last().map(|entry| entry.log_id).or(rpc.prev_log_id);
+        let timeout = match rpc.entries.is_empty() {
+            true => HEARTBEAT_TIMEOUT,
+            false => TRANSFER_TIMEOUT,
+        };
         let request = GroupRequest::Append {
             vote: rpc.vote.into(),
             previous: rpc.prev_log_id.map(Into::into),
@@ -198,7 +206,7 @@ impl RaftNetwork<GroupTypes> for RaftPeer {
         };
         // Also if this is given up on the way.
         self.told.telling(member, committed);
-        let answer = self.ask(request, APPEND_TIMEOUT).await?;
+        let answer = self.ask(request, timeout).await?;
         self.told.answered(member, committed, true);
         match answer {
             GroupAnswer::Appended(appended) => Ok(match appended {

@@ -1,11 +1,10 @@
 //! Sending a partition to a member that is too far behind for entries.
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use bytes::Bytes;
 
-use super::network::CommittedTold;
+use super::network::{CommittedTold, TRANSFER_TIMEOUT};
 use super::ports::{GroupNetwork, NoAnswer};
 use crate::model::agreement::MemberId;
 use crate::model::ids::PartitionId;
@@ -16,11 +15,6 @@ use crate::storage::partition::SnapshotSource;
 use crate::wire::group::{GroupAnswer, GroupRequest};
 use crate::wire::raft::StoredVote;
 use crate::wire::snapshot::SnapshotId;
-
-/// How long the other side may take with one chunk.
-const CHUNK_TIMEOUT: Duration = Duration::from_secs(10);
-/// How long it may take to put the whole into its place.
-const INSTALL_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// What sending needs.
 #[derive(Clone)]
@@ -50,7 +44,7 @@ impl Sending {
         let mut chunk = Bytes::new();
         loop {
             let request = GroupRequest::Snapshot { id, chunk };
-            let number = match self.ask(member, request, CHUNK_TIMEOUT).await? {
+            let number = match self.ask(member, request).await? {
                 GroupAnswer::SnapshotDue(Some(number)) => number,
                 GroupAnswer::SnapshotDue(None) => break,
                 _ => return Err(unexpected(member)),
@@ -64,19 +58,17 @@ impl Sending {
             chunk = sent.map_err(no_answer)?.bytes;
         }
         let request = GroupRequest::Install { id, vote, applied };
-        match self.ask(member, request, INSTALL_TIMEOUT).await? {
+        match self.ask(member, request).await? {
             GroupAnswer::Installed(vote) => Ok(vote),
             _ => Err(unexpected(member)),
         }
     }
 
-    async fn ask(
-        &self,
-        member: MemberId,
-        request: GroupRequest,
-        timeout: Duration,
-    ) -> Result<GroupAnswer, NoAnswer> {
-        self.network.ask(member, self.partition, request, timeout).await
+    async fn ask(&self, member: MemberId, request: GroupRequest) -> Result<GroupAnswer, NoAnswer> {
+        let answer = self
+            .network
+            .ask(member, self.partition, request, TRANSFER_TIMEOUT);
+        answer.await
     }
 }
 

@@ -22,7 +22,7 @@ use crate::raft::GroupNetwork as _;
 use crate::region::multi_raft::MultiRaft;
 use crate::wire::group::{CommittedUpto, GroupAnswer, GroupRequest};
 
-/// How long a node may take with one message: as long as with entries, which it stores.
+/// How long a node may take with one message. Then openraft asks it, group by group.
 const TIMEOUT: Duration = Duration::from_millis(600);
 
 /// The pause after a message: other nodes apply entries so much later where nobody asks them. Reads at `eventual` show that, and whoever waits

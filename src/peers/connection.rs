@@ -1,8 +1,8 @@
 //! The connection to one node, for those who ask it something; while there is none, they are refused at once.
 //!
 //! Short requests share a stream. Whatever waits when that is free goes in one frame, up to a limit. While others wait for answers, so
-//! does what those ask who are about to run; a lone request goes at once, unless it says that it can wait for others. A request is in the
-//! table from the call until it is answered, dropped, timed out or without a connection, and nowhere else.
+//! does what those ask who are about to run; a lone request goes at once. A request is in the table from the call until
+//! it is answered, dropped, timed out or without a connection, and nowhere else.
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
@@ -117,36 +117,13 @@ impl PeerConnection {
     /// # Errors
     /// [`CallError`]: at once when nothing can be sent, when the connection is lost, or when the time is over.
     pub(crate) async fn call(&self, partition: PartitionId, body: Bytes, timeout: Duration) -> Outcome {
-        self.call_patiently(partition, body, timeout, Duration::ZERO)
-            .await
-    }
-
-    /// The same for what is in no hurry: it goes with the next request that is, or by itself after `patience`.
-    ///
-    /// # Errors
-    /// As [`Self::call`].
-    pub(super) async fn call_patiently(
-        &self,
-        partition: PartitionId,
-        body: Bytes,
-        timeout: Duration,
-        patience: Duration,
-    ) -> Outcome {
         let timeout_ms = timeout.as_millis().min(u128::from(limits::CALL_TIMEOUT_MS_MAX));
         let timeout_ms = u32::try_from(timeout_ms).expect("the limit fits u32");
         let (id, mut answer) = self.enter(partition, body, timeout_ms)?;
         let waiting = Waiting { peer: self, id };
-        let answering = async {
-            if !patience.is_zero()
-                && let Ok(ended) = tokio::time::timeout(patience, &mut answer).await
-            {
-                return ended;
-            }
-            self.hurry();
-            (&mut answer).await
-        };
+        self.wake.notify_one();
         let timeout = Duration::from_millis(u64::from(timeout_ms));
-        let in_time = tokio::time::timeout(timeout, answering).await;
+        let in_time = tokio::time::timeout(timeout, &mut answer).await;
         let ended = match in_time {
             Ok(ended) => ended,
             Err(_) => match waiting.give_up() {
@@ -156,17 +133,6 @@ impl PeerConnection {
             },
         };
         ended.expect("a call that leaves the table is ended, unless its caller gives it up")
-    }
-
-    /// Sends what waits, also what could wait longer.
-    pub(super) fn hurry(&self) {
-        let is_waiting = {
-            let inner = self.lock();
-            inner.next_unsent < inner.next_id
-        };
-        if is_waiting {
-            self.wake.notify_one();
-        }
     }
 
     /// The connection itself, for streams.

@@ -131,44 +131,6 @@ async fn a_lone_request_goes_at_once_and_others_wait_for_those_that_are_about_to
     drop((first, second));
 }
 
-#[tokio::test(start_paused = true)]
-async fn a_patient_request_goes_with_the_next_one_or_when_it_is_hurried_or_out_of_patience() {
-    let peer = connected();
-    let patient = |patience| {
-        let peer = Arc::clone(&peer);
-        tokio::spawn(async move {
-            let body = Bytes::from_static(b"patient");
-            peer.call_patiently(PartitionId(0), body, TIMEOUT, patience).await
-        })
-    };
-    let (mut near, mut far) = memory_stream();
-    let sender = Arc::clone(&peer);
-    let sending = tokio::spawn(async move { sender.send(near.sender.as_mut()).await });
-    // What is sent while the clock goes on by a second.
-    let mut sent = async || {
-        tokio::time::sleep(Duration::from_secs(1)).await;
-        let frame = far.receiver.receive().now_or_never()?;
-        match Message::decode(&frame.unwrap().unwrap()).unwrap() {
-            Message::Requests(requests) => Some(ids(Some(requests))),
-            other => panic!("{other:?}"),
-        }
-    };
-    let long = TIMEOUT / 2;
-    let mut asking = vec![patient(long)];
-    assert_eq!(sent().await, None);
-    asking.push(ask(&peer, 0, "a", TIMEOUT).await);
-    assert_eq!(sent().await, Some(vec![0, 1]));
-    asking.push(patient(long));
-    assert_eq!(sent().await, None);
-    peer.hurry();
-    assert_eq!(sent().await, Some(vec![2]));
-    asking.push(patient(Duration::from_millis(10)));
-    assert_eq!(sent().await, Some(vec![3]));
-    peer.answered(vec![answer(2, Ok("b"))]).unwrap();
-    assert_eq!(outcome(asking.remove(2)).await.unwrap(), "b");
-    drop((asking, sending));
-}
-
 #[tokio::test]
 async fn a_frame_has_a_limit_and_a_larger_request_goes_alone() {
     let peer = connected();

@@ -233,26 +233,6 @@ impl PeerConnections {
         self.get(node)?.call(partition, body, timeout).await
     }
 
-    /// See [`PeerConnection::call_patiently`].
-    pub(crate) async fn call_patiently(
-        &self,
-        node: NodeId,
-        partition: PartitionId,
-        body: Bytes,
-        timeout: Duration,
-        patience: Duration,
-    ) -> Result<Bytes, CallError> {
-        let peer = self.get(node)?;
-        peer.call_patiently(partition, body, timeout, patience).await
-    }
-
-    /// Sends a node what waits for it, also what could wait longer.
-    pub(crate) fn hurry(&self, node: NodeId) {
-        if let Ok(peer) = self.get(node) {
-            peer.hurry();
-        }
-    }
-
     /// See [`question::ask`].
     pub(crate) async fn ask(
         &self,

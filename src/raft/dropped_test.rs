@@ -13,8 +13,10 @@ use openraft::network::RPCOption;
 use openraft::raft::AppendEntriesRequest;
 use openraft::storage::RaftLogStorage as _;
 use openraft::{RaftNetwork as _, RaftNetworkFactory as _};
+use parking_lot::Mutex;
 
 use super::log_test_kit::{Machine, PARTITION, entries, id, log_on, node};
+use super::network::RaftPeer;
 use super::ports::{Agreed, GroupMachine, GroupNetwork, NoAnswer, NotApplied, VotePolicy};
 use super::types::{GroupTypes, Vote};
 use super::{Group, GroupParts, VOTE_TIMEOUT_MS};
@@ -43,6 +45,8 @@ struct Alone {
     sent: AtomicUsize,
     /// How long another member takes to append, if one is there after all.
     answers_after: Option<Duration>,
+    /// How far it has said that entries are agreed on, and in which way.
+    said: Mutex<Vec<(&'static str, u64)>>,
 }
 
 #[async_trait]
@@ -51,16 +55,21 @@ impl GroupNetwork for Alone {
         &self,
         _: MemberId,
         _: PartitionId,
-        _: GroupRequest,
+        request: GroupRequest,
         timeout: Duration,
     ) -> Result<GroupAnswer, NoAnswer> {
         self.sent.fetch_add(1, Ordering::SeqCst);
+        if let GroupRequest::Append { committed, .. } = request {
+            self.said.lock().extend(committed.map(|id| ("with", id.index.0)));
+        }
         let in_time = self.answers_after.filter(|after| *after <= timeout);
         let answer = in_time.map(|_| GroupAnswer::Appended(Appended::All));
         answer.ok_or_else(|| NoAnswer("nobody has answered in time".to_owned()))
     }
 
-    fn tell(&self, _: MemberId, _: CommittedUpto) {}
+    fn tell(&self, _: MemberId, committed: CommittedUpto) {
+        self.said.lock().push(("apart", committed.upto.index.0));
+    }
 }
 
 #[async_trait]
@@ -222,9 +231,8 @@ async fn a_former_leader_sends_nothing_on_the_streams_that_openraft_keeps() {
     }
 }
 
-/// Sent again and again, large entries filled a slow link for good.
-#[tokio::test]
-async fn entries_are_waited_for_however_slow_the_link_is_and_heartbeats_are_not() {
+/// The way to a member that takes half a minute for all that it is asked.
+async fn slow_member() -> (RaftPeer, Arc<Alone>) {
     let machine = Machine::in_memory(&MemoryStore::new());
     let log = log_on(PARTITION, &machine.store, &machine.committer);
     let slow = Arc::new(Alone {
@@ -232,7 +240,33 @@ async fn entries_are_waited_for_however_slow_the_link_is_and_heartbeats_are_not(
         ..Alone::default()
     });
     let mut peers = parts(&machine, &slow).peers(&Arc::default(), &log);
-    let mut stream = peers.new_client(node("n2"), &NodeRole::default()).await;
+    (peers.new_client(node("n2"), &NodeRole::default()).await, slow)
+}
+
+#[tokio::test]
+async fn a_member_hears_apart_and_once_what_was_agreed_on_unless_it_gets_these_entries_only_now() {
+    let (mut stream, network) = slow_member().await;
+    for (indexes, committed, said) in [
+        (0..2, None, None),
+        (2..3, Some(1), Some(("apart", 1))),
+        (3..3, Some(2), Some(("apart", 2))),
+        (3..4, Some(2), None),
+        // It has fallen behind.
+        (4..4, Some(6), Some(("apart", 3))),
+        (4..7, Some(6), Some(("with", 6))),
+        // It has asked to hear it again.
+        (7..7, Some(6), Some(("apart", 6))),
+    ] {
+        let answer = stream.append_entries(append(indexes, committed), RPCOption::new(Duration::ZERO));
+        answer.await.unwrap();
+        assert_eq!(std::mem::take(&mut *network.said.lock()), Vec::from_iter(said));
+    }
+}
+
+/// Sent again and again, large entries filled a slow link for good.
+#[tokio::test]
+async fn entries_are_waited_for_however_slow_the_link_is_and_heartbeats_are_not() {
+    let (mut stream, _) = slow_member().await;
     for (indexes, is_waited_for) in [(0..0, false), (0..1, true)] {
         let answer = stream.append_entries(append(indexes, None), RPCOption::new(Duration::ZERO));
         assert_eq!(answer.await.is_ok(), is_waited_for);

@@ -68,9 +68,13 @@ impl CommittedTold {
         change(members.entry(member).or_default())
     }
 
-    /// A member is about to be told. Openraft does not repeat what carries no entries.
-    fn telling(&self, member: MemberId, committed: Option<u64>) {
-        self.change(member, |told| told.told = told.told.max(count(committed)));
+    /// A member is about to be told; whether that is more than before. Openraft does not repeat what carries no entries.
+    fn telling(&self, member: MemberId, committed: Option<u64>) -> bool {
+        self.change(member, |told| {
+            let before = told.told;
+            told.told = before.max(count(committed));
+            told.told > before
+        })
     }
 
     /// A member has answered what it was told, or was not reached or has refused it. An answer may come late: it counts for as
@@ -150,23 +154,29 @@ impl RaftPeer {
         member.ok_or_else(|| Unreachable::new(&NoAnswer("nobody has no address".to_owned())))
     }
 
-    /// Tells the member what was agreed on apart from openraft, if openraft learns nothing by asking it: it has all that the
-    /// message rests on, and has taken what it was told before. There is one such message for each entry and member, and telling a
-    /// node of many groups at once costs a fraction.
+    /// Tells the member what was agreed on apart from the request, and gives whether it did. Telling a node of many groups at once costs a
+    /// fraction, and the member applies several entries at a time then. Not where openraft would learn something by asking: the member must
+    /// have all that the request rests on, and have taken what it was told before.
     fn tell(&self, member: MemberId, rpc: &AppendEntriesRequest<GroupTypes>) -> bool {
-        let Some(upto) = rpc.leader_commit.filter(|upto| Some(*upto) <= self.matching) else {
+        let Some(upto) = rpc.leader_commit.min(self.matching) else {
             return false;
         };
-        if !rpc.entries.is_empty() || rpc.prev_log_id > self.matching || self.told.has_refused(member) {
+        let has_entries = !rpc.entries.is_empty();
+        // Only the request can say so of its own entries.
+        let brings_agreed = has_entries && rpc.leader_commit > self.matching;
+        if brings_agreed || rpc.prev_log_id > self.matching || self.told.has_refused(member) {
             return false;
         }
-        self.told.telling(member, Some(upto.index));
-        let committed = CommittedUpto {
-            partition: self.partition,
-            vote: rpc.vote.into(),
-            upto: upto.into(),
-        };
-        self.network.tell(member, committed);
+        let is_news = self.told.telling(member, Some(upto.index));
+        // Without entries it may be a repetition that somebody has asked for.
+        if is_news || !has_entries {
+            let committed = CommittedUpto {
+                partition: self.partition,
+                vote: rpc.vote.into(),
+                upto: upto.into(),
+            };
+            self.network.tell(member, committed);
+        }
         true
     }
 
@@ -187,12 +197,13 @@ impl RaftNetwork<GroupTypes> for RaftPeer {
         if self.candidacy.is_over() {
             return Err(Unreachable::new(&NoAnswer("this node leads no more".to_owned())).into());
         }
-        let committed = rpc.leader_commit.map(|id| id.index);
-        self.told.note(committed);
+        self.told.note(rpc.leader_commit.map(|id| id.index));
         let member = self.member()?;
-        if self.tell(member, &rpc) {
+        let is_told = self.tell(member, &rpc);
+        if is_told && rpc.entries.is_empty() {
             return Ok(AppendEntriesResponse::Success);
         }
+        let committed = rpc.leader_commit.filter(|_| !is_told);
         let last = rpc.entries.last().map(|entry| entry.log_id).or(rpc.prev_log_id);
         let timeout = match rpc.entries.is_empty() {
             true => HEARTBEAT_TIMEOUT,
@@ -202,8 +213,9 @@ impl RaftNetwork<GroupTypes> for RaftPeer {
             vote: rpc.vote.into(),
             previous: rpc.prev_log_id.map(Into::into),
             entries: rpc.entries.into_iter().map(StoredEntry::from).collect(),
-            committed: rpc.leader_commit.map(Into::into),
+            committed: committed.map(Into::into),
         };
+        let committed = committed.map(|id| id.index);
         // Also if this is given up on the way.
         self.told.telling(member, committed);
         let answer = self.ask(request, timeout).await?;

@@ -23,9 +23,8 @@ use crate::ports::link::Connection;
 use crate::region::multi_raft::MultiRaft;
 use crate::wire::group::{Appended, GroupAnswer, GroupRequest};
 
-/// How long an entry waits for other messages to a node that is not needed to agree on it. So much longer does a write take that finds one
-/// slow that is needed: then the other one has the entry, too, and is needed from then on.
-const PATIENCE: Duration = Duration::from_millis(10);
+/// A member is slow when it still lacks an entry that another one has, which got it so much later.
+const HEAD_START: Duration = Duration::from_millis(10);
 
 /// How long a leader that was deposed may take to say what became of what it was asked.
 const FAREWELL: Duration = Duration::from_millis(300);
@@ -121,7 +120,7 @@ impl MultiRaft {
     }
 
     /// Sends entries of a group that this node leads to a member, up to `last`. Where a majority has them without it and nobody waits for them
-    /// there, they go with other messages to that node.
+    /// there, they are [held back](super::commit_index::CommitIndexQueue::hold) first.
     pub(super) async fn send_entries(
         &self,
         member: MemberId,
@@ -132,18 +131,19 @@ impl MultiRaft {
     ) -> Result<GroupAnswer, CallError> {
         let (connections, body) = (self.connections()?, entries.encode());
         // `>=`: who lacks so much is behind, and would hold room for it longer.
-        let is_urgent =
-            body.len() >= limits::CALL_PLACE_BYTES || self.commit_indexes.is_awaited(member.node, partition);
+        let is_urgent = body.len() >= limits::CALL_PLACE_BYTES;
         // Those that make a majority without this member, if it can wait.
         let others = self.needed(partition);
         let others = others.filter(|others| !is_urgent && !others.contains(&member));
-        let patience = others.as_ref().map_or(Duration::ZERO, |_| PATIENCE);
         let asked_at = Instant::now();
-        let answer = connections.call_patiently(member.node, partition, body, timeout, patience);
+        if others.is_some() {
+            self.commit_indexes.hold(member.node, partition).await;
+        }
+        let answer = connections.call(member.node, partition, body, timeout);
         let answer = decode_answer(member.node, &answer.await?)?;
         // `>=`: they have had the entries for so long.
         if let Some(others) = others
-            && asked_at.elapsed() >= PATIENCE
+            && asked_at.elapsed() >= HEAD_START
             && matches!(answer, GroupAnswer::Appended(Appended::All))
         {
             self.note_overtaken(partition, last, others);

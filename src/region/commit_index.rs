@@ -1,4 +1,4 @@
-//! Telling other nodes what was agreed on in the groups that this one leads.
+//! Telling other nodes what was agreed on in the groups that this one leads, and holding back entries that are agreed on without them.
 //!
 //! One message to each node is under way at a time, and there is a pause after it. What is agreed on meanwhile waits for the next one, of each
 //! group only the last: a node that is idle hears at once, and a busy one of many groups with one message. Entries that somebody waits for on
@@ -11,8 +11,8 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use parking_lot::Mutex;
-use tokio::sync::Notify;
-use tokio::time::timeout;
+use tokio::sync::{Notify, oneshot};
+use tokio::time::{Instant, timeout, timeout_at};
 
 use crate::model::agreement::MemberId;
 use crate::model::ids::{NodeId, PartitionId};
@@ -25,9 +25,10 @@ use crate::wire::group::{CommittedUpto, GroupAnswer, GroupRequest};
 /// How long a node may take with one message. Then openraft asks it, group by group.
 const TIMEOUT: Duration = Duration::from_millis(600);
 
-/// The pause after a message: other nodes apply entries so much later where nobody asks them. Reads at `eventual` show that, and whoever waits
-/// on such a node for a change of another region. Each message costs as much as one with an entry: of three nodes there are six pairs, and with
-/// 20 ms one client alone caused nearly one such message for each of its writes.
+/// The pause after a message: other nodes apply entries so much later where nobody asks them, and up to twice as much those that were held
+/// back. Reads at `eventual` show that, and whoever waits on such a node for a change of another region.
+/// Each message costs as much as one with an entry: of three nodes there are six pairs, and with 20 ms one client alone caused nearly
+/// one such message for each of its writes.
 const PAUSE: Duration = Duration::from_millis(50);
 
 /// What waits for one member.
@@ -44,6 +45,10 @@ struct Waiting {
     due: BTreeMap<MemberId, Due>,
     /// Entries that a node waits for, of which it was not told since.
     awaited: BTreeMap<(NodeId, PartitionId), RaftIndex>,
+    /// Entries that are held back: they go when this is dropped.
+    held: BTreeMap<(NodeId, PartitionId), oneshot::Sender<()>>,
+    /// When those go that nobody waits for.
+    held_until: Option<Instant>,
 }
 
 /// What other nodes are still to be told.
@@ -81,6 +86,7 @@ impl CommitIndexQueue {
     /// again.
     fn hurry(&self, node: NodeId, partition: PartitionId, index: RaftIndex) {
         let mut waiting = self.waiting.lock();
+        waiting.held.remove(&(node, partition));
         let mut of_node = waiting.due.iter_mut().filter(|(member, _)| member.node == node);
         let has_it = |due: &Due| {
             let told = due.told.get(&partition);
@@ -97,9 +103,22 @@ impl CommitIndexQueue {
         self.changed.notify_waiters();
     }
 
-    /// Whether a node waits for an entry of which it was not told yet.
-    pub(super) fn is_awaited(&self, node: NodeId, partition: PartitionId) -> bool {
-        self.waiting.lock().awaited.contains_key(&(node, partition))
+    /// Holds entries back for a [`PAUSE`] at most, unless the node waits for one. Those of all groups go at the same moment, so that they
+    /// share a message and an fsync. What a group appends meanwhile becomes one request, the next.
+    pub(super) async fn hold(&self, node: NodeId, partition: PartitionId) {
+        let (release, released) = oneshot::channel();
+        let until = {
+            let mut waiting = self.waiting.lock();
+            if waiting.awaited.contains_key(&(node, partition)) {
+                return;
+            }
+            waiting.held.insert((node, partition), release);
+            let now = Instant::now();
+            let until = waiting.held_until.filter(|until| *until > now);
+            *waiting.held_until.insert(until.unwrap_or(now + PAUSE))
+        };
+        // Either it is over, or somebody waits.
+        let _ = timeout_at(until, released).await;
     }
 
     /// Waits until a member waits for something that it can be told.
@@ -132,10 +151,6 @@ impl MultiRaft {
     /// A node is about to wait for an entry of a group that this one leads.
     pub fn hurry(&self, node: NodeId, partition: PartitionId, index: RaftIndex) {
         self.commit_indexes.hurry(node, partition, index);
-        // Perhaps the entry itself is not sent yet.
-        if let Some(connections) = self.connections.get() {
-            connections.hurry(node);
-        }
     }
 
     /// A node has this one make a write, and will wait for it.
@@ -249,19 +264,36 @@ mod tests {
         assert!(queue.add(a, upto(1, 10)), "whoever has told before has ended");
     }
 
+    #[tokio::test(start_paused = true)]
+    async fn entries_that_are_held_back_go_together_or_when_somebody_waits_for_them() {
+        let (queue, begun) = (CommitIndexQueue::default(), Instant::now());
+        let (node, step) = (member("a").node, PAUSE / 10);
+        let hold = async |from: u32, partition| {
+            tokio::time::sleep(step * from).await;
+            queue.hold(node, PartitionId(partition)).await;
+            begun.elapsed().div_duration_f64(step).round()
+        };
+        let read = async {
+            tokio::time::sleep(step * 5).await;
+            queue.hurry(node, PartitionId(3), RaftIndex(8));
+        };
+        let holding =
+            [(0, 1), (4, 2), (1, 3), (7, 3), (12, 1)].map(|(from, partition)| hold(from, partition));
+        let (sent, ()) = tokio::join!(join_all(holding), read);
+        assert_eq!(sent, [10.0, 10.0, 5.0, 7.0, 22.0]);
+    }
+
     #[test]
     fn what_somebody_waits_for_there_ends_the_pause() {
         let queue = CommitIndexQueue::default();
         let (a, b) = (member("a"), member("b"));
         let is_awaited = |member| queue.awaited(member).now_or_never().is_some();
         queue.hurry(a.node, PartitionId(1), RaftIndex(8));
-        assert!(queue.is_awaited(a.node, PartitionId(1)) && !queue.is_awaited(b.node, PartitionId(1)));
         queue.add(a, upto(1, 7));
         queue.add(b, upto(1, 8));
         assert!(!is_awaited(a) && !is_awaited(b));
         queue.add(a, upto(1, 9));
         assert!(is_awaited(a) && !is_awaited(b));
-        assert!(!queue.is_awaited(a.node, PartitionId(1)));
         queue.take(a);
         queue.add(a, upto(1, 10));
         queue.add(a, upto(2, 3));

@@ -91,21 +91,24 @@ impl Actor for PartitionActor {
     }
 }
 
-/// Whether an entry is of few writes of clients, of which nothing is to be read again.
+/// Whether an entry is of few changes that clients or a group wait for, of which nothing is to be read again.
 fn is_quick_to_answer(entry: &InFlight) -> bool {
     let (built, writes) = (&entry.built, entry.waiting.writes.len());
     let commits = built.entry.commits.iter().take(QUICK_MAX + 1);
     let changes: usize = commits.map(|made| made.commit.changes.len()).sum();
-    (1..=QUICK_MAX).contains(&writes) && changes <= QUICK_MAX && built.system_records.is_empty()
+    let is_awaited = writes > 0 || (entry.agreed.is_some() && changes > 0);
+    is_awaited && writes.max(changes) <= QUICK_MAX && built.system_records.is_empty()
 }
 
 impl PartitionShell {
-    /// Whether a message takes microseconds, so that whoever sends it may do what it asks for.
+    /// Whether whoever sends a message may do what it asks for: it takes microseconds, or they have nothing else to do.
     pub(super) fn is_quick(&self, message: &PartitionMessage) -> bool {
         let engine = &self.engine;
         match message {
             // Behind an entry that is on its way it only waits.
             PartitionMessage::Write(_) => engine.in_flight.is_some() || engine.is_calm(),
+            // The task of the group that brings them would only wait for the actor.
+            PartitionMessage::Agreed(..) => true,
             // All partitions wait for the committer's thread: it answers few, and builds no entry of what waits.
             PartitionMessage::Written(Ok(())) => {
                 let is_alone = engine.pending.is_empty() && engine.is_calm();

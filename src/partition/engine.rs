@@ -127,12 +127,12 @@ fn answer(writes: Vec<PendingWrite>, results: Vec<Result<WriteResult, NotDecided
 }
 
 impl PartitionEngine {
-    /// Writes of clients are all there is to do, if anything.
+    /// Writes of clients are all there is to do, if anything, beside what is on its way to the disk or to other nodes.
     pub(super) fn is_calm(&self) -> bool {
         self.trouble.is_none()
             && self.inbox.is_empty()
             && self.maintenance.is_empty()
-            && !self.replication.is_behind(self.in_flight.is_some())
+            && !self.replication.has_work()
     }
 
     /// What comes next, if nothing is on its way to the disk.

@@ -156,6 +156,11 @@ impl Replication {
         matches!(self, Self::Raft(member) if member.open.is_open())
     }
 
+    /// Whether entries or a snapshot wait to be put into the rows.
+    pub(super) fn has_work(&self) -> bool {
+        matches!(self, Self::Raft(member) if !member.agreed.is_empty() || member.snapshot.is_some())
+    }
+
     /// Whether something was agreed on, or may have been, that is not in the rows; `is_writing` says that some of it is on its way.
     pub(super) fn is_behind(&self, is_writing: bool) -> bool {
         matches!(self, Self::Raft(member) if is_writing || member.is_behind())

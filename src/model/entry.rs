@@ -36,6 +36,23 @@ pub struct Entry {
     pub digest: u64,
 }
 
+impl Entry {
+    /// Whether it does nothing but append commits, as most do.
+    pub fn has_only_commits(&self) -> bool {
+        let Self {
+            decided,
+            cut,
+            aged,
+            adopted,
+            rows,
+            at: _,
+            commits: _,
+            digest: _,
+        } = self;
+        decided.is_empty() && cut.is_none() && aged.is_empty() && adopted.is_empty() && rows.is_none()
+    }
+}
+
 /// How the rows of another region come into a partition (decision 0027): each node of the region does the same, so that all of
 /// them have the same afterwards. The order of the variants is persisted: append only.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

@@ -167,6 +167,11 @@ impl<'a, S: RowSource> Workspace<'a, S> {
         }
     }
 
+    pub fn has_losers_or_chunks(&self) -> bool {
+        let mut rows = self.overlay.rows.keys();
+        !self.overlay.losers.is_empty() || rows.any(|row| row.record.record_type.has_chunks())
+    }
+
     pub fn into_overlay(self) -> Overlay {
         self.overlay
     }

@@ -96,7 +96,7 @@ fn is_quick_to_answer(entry: &InFlight) -> bool {
     let (built, writes) = (&entry.built, entry.waiting.writes.len());
     let commits = built.entry.commits.iter().take(QUICK_MAX + 1);
     let changes: usize = commits.map(|made| made.commit.changes.len()).sum();
-    let is_awaited = writes > 0 || (entry.agreed.is_some() && changes > 0);
+    let is_awaited = writes > 0 || (!entry.agreed.is_empty() && changes > 0);
     is_awaited && writes.max(changes) <= QUICK_MAX && built.system_records.is_empty()
 }
 

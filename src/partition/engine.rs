@@ -67,8 +67,10 @@ pub(super) struct Waiting {
 pub(super) struct InFlight {
     pub(super) built: BuiltEntry,
     pub(super) waiting: Waiting,
-    /// What the group has agreed on, and whether this node's leadership begins with it.
-    pub(super) agreed: Option<(Agreed, bool)>,
+    /// The entries of the group that it applies, in order.
+    pub(super) agreed: Vec<Agreed>,
+    /// This node's leadership begins with it.
+    pub(super) is_barrier: bool,
     /// The digest was read from the store since it was built: it has to be built again.
     pub(super) is_outdated: bool,
 }
@@ -78,7 +80,8 @@ impl InFlight {
         Self {
             built,
             waiting,
-            agreed: None,
+            agreed: Vec::new(),
+            is_barrier: false,
             is_outdated: false,
         }
     }
@@ -215,11 +218,15 @@ impl PartitionEngine {
         let rows = StoredRows { store, partition };
         let mut builder = EntryBuilder::new(self.state.clone(), &rows);
         fill(self, &mut builder)?;
-        let usage = self.context.usage.partition(partition);
+        Ok(self.finish(builder, now))
+    }
+
+    pub(super) fn finish(&mut self, builder: EntryBuilder<'_>, now: WallTime) -> BuiltEntry {
+        let usage = self.context.usage.partition(self.partition);
         let built = builder.finish(&mut self.digest, &self.hasher, now, &usage);
         drop(usage);
         self.context.conflicts.note(&built.resolved);
-        Ok(built)
+        built
     }
 
     /// Invariant 18: whoever repeats an entry over the same rows writes what the one has that built it. In simulation some are built
@@ -383,6 +390,7 @@ impl PartitionEngine {
             built,
             waiting,
             agreed,
+            is_barrier,
             ..
         } = entry;
         self.state = built.state;
@@ -390,8 +398,8 @@ impl PartitionEngine {
         // that is here, may rely on it at once.
         self.context.refresh(&built.system_records);
         self.context.usage.update(self.partition, built.usage);
-        if let Some((agreed, is_barrier)) = &agreed {
-            self.note_agreed(agreed, *is_barrier);
+        if let Some(last) = agreed.last() {
+            self.note_agreed(last, is_barrier);
         }
         if let Some(step) = &built.entry.rows {
             self.note_step(step);
@@ -429,7 +437,7 @@ impl PartitionEngine {
             StoreError::DiskFull { .. } | StoreError::Overloaded { .. } | StoreError::Recovering { .. }
         );
         // What was agreed on others may have written.
-        let nothing_written = is_refused && entry.agreed.is_none();
+        let nothing_written = is_refused && entry.agreed.is_empty();
         let refusal = RegionError::Unavailable {
             reason: error.to_string(),
             outcome_unknown: !nothing_written,
@@ -441,7 +449,7 @@ impl PartitionEngine {
             tracing::error!(region = %self.context.identity.region, partition = %self.partition, %error, "a write failed");
             self.wait_for_store(error.to_string(), is_refused);
         }
-        if let Some((agreed, _)) = entry.agreed {
+        for agreed in entry.agreed.into_iter().rev() {
             // It is applied again when the store works.
             self.member().agreed.push_front(agreed);
         }

@@ -1,9 +1,12 @@
 //! What a partition hears of its raft group (decision 0018): who leads, what was agreed on, and when this node's copy comes or goes.
 
+use std::sync::Arc;
+
 use tokio::sync::oneshot;
 
 use crate::context::NodeContext;
 use crate::context::errors::RegionError;
+use crate::model::entry::Entry;
 use crate::model::ids::PartitionId;
 use crate::model::mutation::{self, Mutation};
 use crate::model::raft::{RaftIndex, RaftNodeId, Term};
@@ -13,7 +16,9 @@ use crate::partition::replication::{Leadership, RaftMember};
 use crate::ports::error_chain;
 use crate::ports::store::Family;
 use crate::raft::{Agreed, NotApplied};
-use crate::storage::partition::{BuiltEntry, ReadError, is_filled, read_drop, read_value};
+use crate::storage::partition::{
+    BuiltEntry, EntryBuilder, EntryError, ReadError, StoredRows, is_filled, read_drop, read_value,
+};
 use crate::wire::group::decode_entry;
 use crate::wire::keys::raft;
 use crate::wire::messages::RewindReason;
@@ -164,11 +169,15 @@ impl PartitionEngine {
                 return Ok(Some(Command::GoOn));
             }
         }
+        let mut agreed = vec![agreed];
         let mut entry = match committed.own {
             Some(own) if !own.is_outdated => own,
             own => {
-                let built = self.repeat(committed.entry.as_deref())?;
-                let mut entry = InFlight::new(built, Waiting::default());
+                let entry = committed.entry.as_deref().map(decode_entry).transpose();
+                let entry = entry.map_err(|error| error_chain(&error))?;
+                let built = self.repeat(entry, &mut agreed);
+                let mut entry =
+                    InFlight::new(built.map_err(|error| error_chain(&error))?, Waiting::default());
                 if let Some(own) = own {
                     entry.built.results = own.built.results;
                     entry.waiting = own.waiting;
@@ -176,26 +185,39 @@ impl PartitionEngine {
                 entry
             }
         };
-        let (key, applied) = (raft::applied(self.partition), encode_applied(&agreed.applied));
+        let applied = encode_applied(&agreed[agreed.len() - 1].applied);
+        let key = raft::applied(self.partition);
         entry.built.writes.put(Family::Raft, &key, &applied);
-        entry.agreed = Some((agreed, committed.is_barrier));
+        (entry.agreed, entry.is_barrier) = (agreed, committed.is_barrier);
         Ok(Some(self.write(entry)))
     }
 
-    /// Does what another node has built; nothing for an entry that carries nothing, or takes no effect.
-    fn repeat(&mut self, bytes: Option<&[u8]>) -> Result<BuiltEntry, String> {
-        let entry = bytes.map(decode_entry).transpose();
-        let entry = entry.map_err(|error| error_chain(&error))?;
-        if let Some(entry) = &entry {
+    /// Does what another node has built; nothing for an entry that carries nothing, or takes no effect. Those that wait behind it are done
+    /// with it as far as can be, and added to `agreed`: state, usage and the mark of what is applied are written once for all.
+    fn repeat(&mut self, first: Option<Entry>, agreed: &mut Vec<Agreed>) -> Result<BuiltEntry, EntryError> {
+        if let Some(first) = &first {
             // After what most regions have is taken over, the next entry tells.
-            self.note_differing(entry.adopted.is_empty() && self.digest.root().short() != entry.digest);
+            self.note_differing(first.adopted.is_empty() && self.digest.root().short() != first.digest);
+        }
+        let takes_more = first.as_ref().is_some_and(Entry::has_only_commits);
+        let (store, partition) = (Arc::clone(&self.context.store), self.partition);
+        let store = store.as_ref();
+        let rows = StoredRows { store, partition };
+        let mut builder = EntryBuilder::new(self.state.clone(), &rows);
+        let mut entry = first.unwrap_or_default();
+        loop {
             for commit in &entry.commits {
                 self.context.hybrid_clock.observe(commit.commit.last_hlc());
             }
+            let (at, index) = (entry.at, agreed[agreed.len() - 1].entry.id.index);
+            builder.repeat(entry)?;
+            let is_wanted = |next: &Entry| takes_more && builder.has_room_for(next);
+            let Some((next, following)) = self.member().take_following(index, is_wanted) else {
+                return Ok(self.finish(builder, at));
+            };
+            agreed.push(next);
+            entry = following;
         }
-        let entry = entry.unwrap_or_default();
-        let built = self.build(entry.at, |_, builder| builder.repeat(entry));
-        built.map_err(|error| error_chain(&error))
     }
 
     /// Whether the rows are those that the leader had before its next entry.
@@ -279,3 +301,7 @@ impl PartitionEngine {
         let _ = done.send(());
     }
 }
+
+#[cfg(test)]
+#[path = "group_test.rs"]
+mod tests;

@@ -164,8 +164,9 @@ impl PartitionEngine {
     }
 
     /// All rows of another region are there: they are joined with those of the partition, in several writes.
-    pub(super) fn join(&mut self, entry: InFlight) -> Command {
-        let applied = entry.agreed.map(|(agreed, _)| {
+    pub(super) fn join(&mut self, mut entry: InFlight) -> Command {
+        // Such an entry is applied by itself.
+        let applied = entry.agreed.pop().map(|agreed| {
             let applied = encode_applied(&agreed.applied).into();
             // It is passed over when the rows are there, and done again when they are not.
             self.member().agreed.push_front(agreed);

@@ -20,7 +20,7 @@ use crate::partition::message::Arrived;
 use crate::ports::error_chain;
 use crate::ports::store::Durability;
 use crate::raft::{Agreed, Group, NotApplied};
-use crate::wire::group::{Proposal, encode_entry};
+use crate::wire::group::{Proposal, decode_entry, encode_entry};
 use crate::wire::raft::{StoredEntry, StoredPayload};
 
 /// This node leads the partition's group.
@@ -96,11 +96,13 @@ pub(super) struct Committed {
 
 impl Replication {
     pub(super) fn new(context: &NodeContext) -> Self {
-        let Some(membership) = &context.membership else {
-            return Self::Solo;
-        };
+        let membership = context.membership.as_ref();
+        membership.map_or(Self::Solo, |membership| Self::of_member(membership.own, context))
+    }
+
+    pub(super) fn of_member(own: MemberId, context: &NodeContext) -> Self {
         Self::Raft(Box::new(RaftMember {
-            own: membership.own,
+            own,
             boot_id: context.boot_id,
             leadership: None,
             barrier: None,
@@ -267,6 +269,22 @@ impl RaftMember {
             let _ = done.send(Ok(()));
         }
         next
+    }
+
+    /// Takes the next of them, if it is wanted and may be applied together with the one before: it is the entry of another node, and tells
+    /// nothing about a proposal or a leadership of this one. Any other is left for [`Self::committed`], also one that cannot be read.
+    pub(super) fn take_following(
+        &mut self,
+        before: RaftIndex,
+        is_wanted: impl FnOnce(&Entry) -> bool,
+    ) -> Option<(Agreed, Entry)> {
+        let next = &self.agreed.front()?.entry;
+        if self.open.is_open() || next.id.index.0 != before.0 + 1 {
+            return None;
+        }
+        let bytes = proposal_of(next, epoch_of(next)).ok()??.entry?;
+        let entry = decode_entry(&bytes).ok().filter(is_wanted)?;
+        Some((self.agreed.pop_front()?, entry))
     }
 
     /// What was agreed on cannot be applied: the group ends.

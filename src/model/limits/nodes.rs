@@ -160,6 +160,8 @@ pub const RAFT_ENTRIES_KEPT: u64 = 512;
 pub const RAFT_RECENT_ENTRIES_MAX: usize = 32;
 /// Their bytes: 1024 partitions then hold 64 MiB at most, and a few for small writes.
 pub const RAFT_RECENT_BYTES_MAX: usize = 64 * 1024;
+/// Bytes of the commits of several entries that a member puts into its rows with one write. Beyond that the bytes cost, not the writes.
+pub const APPLIED_TOGETHER_BYTES_MAX: usize = 64 * 1024;
 
 /// Bytes that wait before the transmitter of one direction of `atoll wan`; what does not fit is dropped, as by a router:
 /// 84 ms at 100 Mbit/s.

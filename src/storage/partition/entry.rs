@@ -12,6 +12,7 @@ use crate::model::entry::{AgedOutcome, Entry, RowsStep};
 use crate::model::hlc::{Hlc, WallTime};
 use crate::model::idempotency::{Idempotency, NotDecided, Outcome, Remembered, WriteResult};
 use crate::model::ids::{Namespace, ReplicaId};
+use crate::model::limits;
 use crate::model::mutation::{self, Mutation};
 use crate::model::object::ChunkId;
 use crate::model::partition::{CommitRefusal, PartitionState};
@@ -250,6 +251,16 @@ impl<'a> EntryBuilder<'a> {
         self.adopt(entry.adopted)?;
         self.entry.rows = entry.rows;
         Ok(())
+    }
+
+    /// Whether an entry may be repeated behind others that had nothing but commits, so that one write leaves the store as theirs would.
+    /// Those before it must have no losers, which would be listed with its time; and no chunks, whose last use it could hide.
+    pub fn has_room_for(&self, next: &Entry) -> bool {
+        let commits = self.entry.commits.iter().chain(&next.commits);
+        let bytes: usize = commits.map(|commit| commit.bytes.len()).sum();
+        bytes <= limits::APPLIED_TOGETHER_BYTES_MAX
+            && next.has_only_commits()
+            && !self.workspace.has_losers_or_chunks()
     }
 
     /// Forgets the oldest log entries. A cut that was planned before another one took place is void: its bytes would count twice.

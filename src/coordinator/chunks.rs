@@ -46,6 +46,15 @@ fn unavailable(error: &ChunkError) -> RegionError {
     RegionError::unavailable(error.to_string())
 }
 
+fn no_answer(error: CallError) -> RegionError {
+    RegionError::unavailable(error.reason)
+}
+
+/// What another node has answered about chunks.
+fn decode<T: DeserializeOwned>(answered: Result<Bytes, CallError>) -> Result<T, RegionError> {
+    decode_answer::<Result<T, RegionError>>(&answered.map_err(no_answer)?)?
+}
+
 /// The chunk that a majority of so many nodes says it has stored.
 async fn stored_by_majority(
     nodes: usize,
@@ -110,21 +119,23 @@ impl LocalRegion {
         sources
     }
 
+    fn connection_to(&self, source: &ChunkSource) -> Result<Arc<dyn Connection>, RegionError> {
+        match (source, &self.parts.groups) {
+            (ChunkSource::Link(connection), _) => Ok(Arc::clone(connection)),
+            (ChunkSource::Node(node), Some(groups)) => groups.connection(*node).map_err(no_answer),
+            (ChunkSource::Node(node), None) => Err(RegionError::unavailable(format!(
+                "{node} is no node of this region"
+            ))),
+        }
+    }
+
     async fn ask_for_chunks<T: DeserializeOwned>(
         &self,
         source: &ChunkSource,
         request: Bytes,
     ) -> Result<T, RegionError> {
-        let answered = match (source, &self.parts.groups) {
-            (ChunkSource::Link(connection), _) => question::ask(connection.as_ref(), request, TIMEOUT).await,
-            (ChunkSource::Node(node), Some(groups)) => groups.ask_node(*node, request, TIMEOUT).await,
-            (ChunkSource::Node(node), None) => {
-                let reason = format!("{node} is no node of this region");
-                Err(CallError::new(reason, false))
-            }
-        };
-        let answer = answered.map_err(|error| RegionError::unavailable(error.reason))?;
-        decode_answer::<Result<T, RegionError>>(&answer)?
+        let connection = self.connection_to(source)?;
+        decode(question::ask(connection.as_ref(), request, TIMEOUT).await)
     }
 
     /// Gets chunks of another node, in the order of the ids: none where it lacks one. It may answer for the first ones only, but for one at
@@ -135,7 +146,9 @@ impl LocalRegion {
         ids: &[ChunkId],
     ) -> Result<Vec<Option<Bytes>>, RegionError> {
         let request = PeerRequest::Chunks(ChunkRequest::Get(ids.to_vec())).encode();
-        let chunks: Vec<Option<Bytes>> = self.ask_for_chunks(source, request).await?;
+        let connection = self.connection_to(source)?;
+        let chunks: Vec<Option<Bytes>> =
+            decode(question::download(connection.as_ref(), request, TIMEOUT).await)?;
         let ids = ids.to_vec();
         // Hashing a megabyte takes a third of a millisecond.
         let check = move || {

@@ -86,7 +86,7 @@ impl Scrubber {
         let other = |node: &NodeId| {
             Some(OtherCopy {
                 id: *node,
-                connection: groups?.connection(*node)?,
+                connection: groups?.connection(*node).ok()?,
                 has_differed: differs && context.groups.leader(partition) == Some(*node),
             })
         };

@@ -16,6 +16,7 @@ use crate::model::limits;
 use crate::model::replication::inbox::Missing;
 use crate::model::vector::Dot;
 use crate::partition::{Origin, PartitionHandle, PartitionMessage};
+use crate::peers::stall::detect_stall;
 use crate::ports::clock::Clock as _;
 use crate::ports::error_chain;
 use crate::ports::link::{Connection, LinkError};
@@ -35,7 +36,7 @@ enum FetchError {
     Incomplete,
     #[error("the peer has sent commits that it was not asked for")]
     NotAskedFor,
-    #[error("it took longer than {} ms", limits::FETCH_TIMEOUT_MS)]
+    #[error("it took longer than {} ms", limits::DOWNLOAD_MS_MAX)]
     TimedOut,
 }
 
@@ -53,7 +54,7 @@ pub async fn fetch(context: &NodeContext, partition: &PartitionHandle, missing: 
         if !context.groups.leads(partition.partition()) {
             return true;
         }
-        let limit = Duration::from_millis(limits::FETCH_TIMEOUT_MS);
+        let limit = Duration::from_millis(limits::DOWNLOAD_MS_MAX);
         let attempt = timeout(
             limit,
             fetch_from(context, &connection, region, partition, missing),
@@ -67,7 +68,10 @@ pub async fn fetch(context: &NodeContext, partition: &PartitionHandle, missing: 
                 return true;
             }
             Err(error) => {
-                may_have_it |= matches!(error, FetchError::TimedOut);
+                may_have_it |= matches!(
+                    error,
+                    FetchError::TimedOut | FetchError::Link(LinkError::Stalled(_))
+                );
                 if matches!(error, FetchError::NotAskedFor) {
                     let detail = format!("{missing} were asked for");
                     context.breaches.note(Breach::ForeignChanges, &region, &detail);
@@ -123,7 +127,9 @@ async fn fetch_from(
     partition: &PartitionHandle,
     missing: &Missing,
 ) -> Result<usize, FetchError> {
-    let mut stream = connection.open_stream().await?;
+    let period = Duration::from_millis(limits::FETCH_TIMEOUT_MS);
+    let opened = timeout(period, connection.open_stream()).await;
+    let mut stream = detect_stall(opened.map_err(|_| LinkError::Stalled(period))??, period);
     let last_seq = missing
         .last_seq
         .min(missing.first_seq.saturating_add(limits::FETCH_CHANGES_MAX - 1));

@@ -18,6 +18,7 @@ use crate::model::repair::{EncodedRows, RowsByHash, WantedRows, known_rows};
 use crate::model::vector::{Dot, VersionVector};
 use crate::peers::error::ConnectionError;
 use crate::peers::service::AnswerError;
+use crate::peers::stall::detect_stall;
 use crate::peers::streams::{next, open, unexpected};
 use crate::ports::blocking::EndedEarly;
 use crate::ports::clock::Clock as _;
@@ -26,7 +27,7 @@ use crate::storage::partition::{ComingRows, Place, SnapshotError};
 use crate::wire::messages::Message;
 use crate::wire::snapshot::SnapshotId;
 
-/// How long the next part of an answer may take.
+/// How long a digest may take, and rows may stand still.
 const TIMEOUT: Duration = Duration::from_millis(limits::FILLING_TIMEOUT_MS);
 /// How often is looked for what a region has not told of yet.
 const LOOK: Duration = Duration::from_millis(50);
@@ -42,8 +43,8 @@ pub(crate) enum AskRowsError {
     Snapshot(#[from] SnapshotError),
     #[error(transparent)]
     Clock(#[from] DriftError),
-    #[error("nothing came for {} ms", .0.as_millis())]
-    TimedOut(Duration),
+    #[error("nothing came for {} ms", limits::FILLING_TIMEOUT_MS)]
+    TimedOut,
     #[error("it has changes up to {0}, which their own region has not made")]
     Unmade(Dot),
 }
@@ -68,9 +69,7 @@ pub(crate) async fn ask_digest(
             other => Err(AskRowsError::from(no_rows(other))),
         }
     };
-    timeout(TIMEOUT, ask)
-        .await
-        .unwrap_or(Err(AskRowsError::TimedOut(TIMEOUT)))
+    timeout(TIMEOUT, ask).await.unwrap_or(Err(AskRowsError::TimedOut))
 }
 
 /// Tells a node that its rows were no partition: it scrubs that now, and not within the hour. The next attempt shows whether it has heard.
@@ -102,8 +101,6 @@ pub(crate) async fn ask_compared(
         known: known.keys().copied().collect(),
     };
     let mut asked = AskedRows::begin(context, connection, partition, wanted, Some(known)).await?;
-    // Few rows are found by reading all of the partition.
-    asked.timeout = Duration::from_millis(limits::REPAIR_TIMEOUT_MS);
     while asked.next(context).await?.is_some() {}
     let coming = asked.coming.expect("only an error takes it away");
     Ok(coming.into_compared())
@@ -141,8 +138,6 @@ pub(crate) struct AskedRows {
     stream: Stream,
     /// None after an error.
     coming: Option<Box<ComingRows>>,
-    /// For the next chunk.
-    timeout: Duration,
 }
 
 impl AskedRows {
@@ -172,10 +167,14 @@ impl AskedRows {
             partition,
             count: context.identity.partitions,
         };
+        let period = match compared {
+            // Few rows are found by reading all of the partition.
+            Some(_) => Duration::from_millis(limits::REPAIR_TIMEOUT_MS),
+            None => TIMEOUT,
+        };
         Ok(Self {
-            stream: open(connection.as_ref(), &request).await?,
+            stream: detect_stall(open(connection.as_ref(), &request).await?, period),
             coming: Some(Box::new(ComingRows::new(place, snapshot, compared))),
-            timeout: TIMEOUT,
         })
     }
 
@@ -184,8 +183,7 @@ impl AskedRows {
         let Some(mut coming) = self.coming.take_if(|coming| !coming.is_whole()) else {
             return Ok(None);
         };
-        let received = timeout(self.timeout, next(self.stream.receiver.as_mut(), "rows")).await;
-        let chunk = match received.map_err(|_| AskRowsError::TimedOut(self.timeout))?? {
+        let chunk = match next(self.stream.receiver.as_mut(), "rows").await? {
             Message::AnswerPart(chunk) => chunk,
             other => return Err(no_rows(other).into()),
         };

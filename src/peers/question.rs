@@ -14,6 +14,7 @@ use crate::model::limits;
 use crate::peers::connection::check_length;
 use crate::peers::error::{CallError, ConnectionError};
 use crate::peers::service::AnswerError;
+use crate::peers::stall::detect_stall;
 use crate::peers::streams::{next, open, unexpected};
 use crate::ports::error_chain;
 use crate::ports::link::{Connection, FrameSender, LinkError, Stream};
@@ -27,20 +28,41 @@ pub(crate) async fn ask(
     request: Bytes,
     timeout: Duration,
 ) -> Result<Bytes, CallError> {
+    ask_within(connection, request, timeout, None).await
+}
+
+/// The same for a large answer, which may stand still for `period`, and take up to [`DOWNLOAD_MS_MAX`](limits::DOWNLOAD_MS_MAX).
+pub(crate) async fn download(
+    connection: &dyn Connection,
+    request: Bytes,
+    period: Duration,
+) -> Result<Bytes, CallError> {
+    let timeout = Duration::from_millis(limits::DOWNLOAD_MS_MAX);
+    ask_within(connection, request, timeout, Some(period)).await
+}
+
+async fn ask_within(
+    connection: &dyn Connection,
+    request: Bytes,
+    timeout: Duration,
+    period: Option<Duration>,
+) -> Result<Bytes, CallError> {
     check_length(request.len())?;
     let node = connection.peer().node;
     let no_answer = |why: &dyn std::error::Error, may_have_run| {
         let reason = format!("node {node} has no answer: {}", error_chain(why));
         CallError::new(reason, may_have_run)
     };
-    let late = |may_have_run| CallError::late(node, timeout, may_have_run);
-    let deadline = Instant::now() + timeout;
+    let (begun, opening) = (Instant::now(), period.unwrap_or(timeout));
     // Waits while as many streams are open as may be: until then nothing is asked.
-    let opened = timeout_at(deadline, connection.open_stream()).await;
-    let opened = opened.map_err(|_| late(false))?;
+    let opened = timeout_at(begun + opening, connection.open_stream()).await;
+    let opened = opened.map_err(|_| CallError::late(node, opening, false))?;
     let mut stream = opened.map_err(|error| no_answer(&error, false))?;
-    let answered = timeout_at(deadline, exchange(&mut stream, request)).await;
-    let answered = answered.map_err(|_| late(true))?;
+    if let Some(period) = period {
+        stream = detect_stall(stream, period);
+    }
+    let answered = timeout_at(begun + timeout, exchange(&mut stream, request)).await;
+    let answered = answered.map_err(|_| CallError::late(node, timeout, true))?;
     let answer = answered.map_err(|error| no_answer(&error, true))?;
     answer.ok_or_else(|| CallError::starting(node))
 }

@@ -158,6 +158,9 @@ pub enum LinkError {
         /// The limit.
         max: usize,
     },
+    /// Too little has come of what was asked for, within so long.
+    #[error("next to nothing came for {} ms", .0.as_millis())]
+    Stalled(Duration),
     /// The stream ended inside a frame, or any other failure of the transport.
     #[error("link failed: {0}")]
     Failed(String),
@@ -181,6 +184,11 @@ pub trait FrameReceiver: Send {
     /// # Errors
     /// [`LinkError::FrameTooLarge`], or when the stream or connection is gone.
     async fn receive(&mut self) -> Result<Option<Bytes>, LinkError>;
+
+    /// Bytes of the next frame that a `receive` had taken in when it was given up; 0 where frames come whole.
+    fn partial_bytes(&self) -> usize {
+        0
+    }
 }
 
 /// Both directions of one stream.

@@ -102,9 +102,9 @@ impl MultiRaft {
         self.connections.get().ok_or_else(starts)
     }
 
-    /// The connection to another node of the region, for streams; none while it is not reached.
-    pub(crate) fn connection(&self, node: NodeId) -> Option<Arc<dyn Connection>> {
-        self.connections.get()?.connection(node).ok()
+    /// The connection to another node of the region, for streams.
+    pub(crate) fn connection(&self, node: NodeId) -> Result<Arc<dyn Connection>, CallError> {
+        self.connections()?.connection(node)
     }
 
     /// Asks another node about the group of a partition; of the region's, where it is about none.
@@ -175,12 +175,7 @@ impl MultiRaft {
 
     /// Lets another node answer a [`PeerRequest`](crate::wire::requests::PeerRequest), of which these are the bytes, whether it is heard or
     /// not.
-    pub(crate) async fn ask_node(
-        &self,
-        node: NodeId,
-        request: Bytes,
-        timeout: Duration,
-    ) -> Result<Bytes, CallError> {
+    async fn ask_node(&self, node: NodeId, request: Bytes, timeout: Duration) -> Result<Bytes, CallError> {
         self.connections()?.ask(node, request, timeout).await
     }
 

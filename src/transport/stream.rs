@@ -162,4 +162,8 @@ impl FrameReceiver for QuicReceiver {
             }
         }
     }
+
+    fn partial_bytes(&self) -> usize {
+        self.frame.len()
+    }
 }

@@ -96,7 +96,12 @@ pub const ANSWER_PART_BYTES: usize = 256 * 1024;
 /// link, or two links, usually differ; short against what a person notices.
 pub const GAP_TIMEOUT_MS: u64 = 200;
 
-/// How long one fetch of missing commits may take before it is given up and asked anew.
+/// Bytes of a large answer that must come within its timeout for it to go on. In ten seconds, sixteen of them get so many over 0.2 Mbit/s.
+pub const PROGRESS_BYTES_MIN: usize = 16 * 1024;
+/// How long commits that are fetched, or chunks, may take however steadily they come: a megabyte at nearly that pace.
+pub const DOWNLOAD_MS_MAX: u64 = 600_000;
+
+/// How long a fetch of missing commits may stand still before it is given up and asked anew.
 pub const FETCH_TIMEOUT_MS: u64 = 10_000;
 
 /// Fetches of a node that are under way at a time. After an outage all its partitions may lack something, and whoever is asked
@@ -115,7 +120,7 @@ pub const FILLINGS_MAX: usize = 2;
 /// How far a nearby region may be behind a distant one, in changes of a partition, and still be who gives its rows: what it lacks
 /// comes by the log within moments.
 pub const FILLING_NEAR_CHANGES: u64 = 10_000;
-/// How long the next piece of rows may take, which one disk reads and another writes.
+/// How long rows may stand still, which one disk reads and another writes.
 pub const FILLING_TIMEOUT_MS: u64 = 10_000;
 /// How long the few rows may take that repair others, for which the whole partition is read: 25 GB at 200 MB/s, while clients are served.
 pub const REPAIR_TIMEOUT_MS: u64 = 500_000;

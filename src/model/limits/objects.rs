@@ -77,7 +77,7 @@ pub const OPENED_CHUNKS_MAX: usize = READ_CHUNKS_MAX / 4;
 pub const FETCHED_CHUNKS_MAX: usize = READ_CHUNKS_MAX / 4;
 /// Chunks of one object that are read at a time: the next one, while its client gets the one before.
 pub const READ_AHEAD_CHUNKS: usize = 2;
-/// How long another node may take to give or to store a chunk: a megabyte takes as long at 1 Mbit/s.
+/// How long another node may take to store a chunk, and how long those that it gives may stand still.
 pub const CHUNK_TIMEOUT_MS: u64 = 10_000;
 /// Chunks that a node lacks and remembers, in 8 MiB. Where it lacks more, it looks for the rest when it has these, or
 /// nobody had them.

@@ -29,7 +29,7 @@ const RESTART_PAUSE_MAX: Duration = Duration::from_secs(30);
 
 /// Every so many rounds the members of groups are looked after.
 const STEP_ROUNDS: u64 = 3;
-/// Every so many rounds members are told again what they have not answered: more often than openraft gives up waiting.
+/// Every so many rounds members are told again what they have not answered: each second.
 const TELL_ROUNDS: u64 = 10;
 /// Every so many rounds leaders are asked how far entries are agreed on of which nothing was heard for as long.
 const ASK_ROUNDS: u64 = 10;

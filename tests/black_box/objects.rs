@@ -5,17 +5,33 @@ use std::thread;
 
 use futures_util::future::join_all;
 
-use crate::harness::{Cluster, Ran, Region, atoll, atoll_with_input, check, free_port, wait_until};
+use crate::harness::{Cluster, Ran, Region, Wan, atoll, atoll_with_input, check, free_port, wait_until};
 
-/// Two regions that serve S3, and a bucket that both know.
-async fn start() -> Cluster {
-    let cluster = Cluster::builder().regions(2).nodes(1).prepare().await;
+/// Two regions that will serve S3.
+async fn prepare(tables: &str) -> Cluster {
+    let cluster = Cluster::builder()
+        .regions(2)
+        .nodes(1)
+        .tables(tables)
+        .prepare()
+        .await;
     for node in cluster.nodes() {
         let quic = format!("quic = \"127.0.0.1:{}\"\n", node.port);
         let s3 = format!("{quic}s3 = \"127.0.0.1:{}\"\n", free_port());
         node.edit_config(|text| text.replace(&quic, &s3));
     }
+    cluster
+}
+
+/// They run, and both know a bucket.
+async fn start() -> Cluster {
+    let cluster = prepare("").await;
     join_all(cluster.nodes().iter().map(|node| node.start())).await;
+    create_bucket(&cluster).await;
+    cluster
+}
+
+async fn create_bucket(cluster: &Cluster) {
     cluster.linked().await;
     run(cluster.us(), &["bucket", "create", "photos"]).expect(0);
     wait_until("eu-west knows the bucket", async || {
@@ -23,7 +39,6 @@ async fn start() -> Cluster {
         check(listed.out == "photos\n", listed.err + &listed.out)
     })
     .await;
-    cluster
 }
 
 fn run(node: &Region, arguments: &[&str]) -> Ran {
@@ -82,6 +97,38 @@ async fn objects_are_in_all_regions_and_stay_when_one_is_killed() {
     })
     .await;
     cluster.converged().await;
+    cluster.stop_and_verify().await;
+}
+
+/// Each of those that are asked for together takes longer than a chunk may stand still.
+#[tokio::test(flavor = "multi_thread")]
+async fn objects_that_share_a_thin_link_all_arrive() {
+    let cluster = prepare("[[link]]\nbetween = [\"us-east\", \"eu-west\"]\nbandwidth_mbit = 4\n").await;
+    let wan = Wan::start(&cluster).await;
+    join_all(cluster.nodes().iter().map(|node| wan.start_region(node))).await;
+    create_bucket(&cluster).await;
+    let folder = cluster.folder().join("sent");
+    std::fs::create_dir(&folder).unwrap();
+    for number in 0..12 {
+        std::fs::write(folder.join(number.to_string()), vec![number; 1024 * 1024]).unwrap();
+    }
+    let put = [
+        "object",
+        "put",
+        "--recursive",
+        folder.to_str().unwrap(),
+        "photos/2026",
+    ];
+    run(cluster.us(), &put).expect(0);
+    wait_until("eu-west has got all chunks", async || {
+        let metrics = cluster.eu().call("GET", "/metrics", "").await.text();
+        let pulled = metrics
+            .lines()
+            .find(|line| line.starts_with("atoll_chunks_pulled_total"));
+        let pulled = pulled.unwrap_or_default();
+        check(pulled.ends_with(" 12"), pulled)
+    })
+    .await;
     cluster.stop_and_verify().await;
 }
 

@@ -23,7 +23,6 @@ pub(crate) mod question;
 mod serve;
 pub(crate) mod serve_rows;
 pub(crate) mod service;
-pub(crate) mod stall;
 pub(crate) mod streams;
 
 #[cfg(test)]

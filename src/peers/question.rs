@@ -14,10 +14,10 @@ use crate::model::limits;
 use crate::peers::connection::check_length;
 use crate::peers::error::{CallError, ConnectionError};
 use crate::peers::service::AnswerError;
-use crate::peers::stall::detect_stall;
 use crate::peers::streams::{next, open, unexpected};
 use crate::ports::error_chain;
 use crate::ports::link::{Connection, FrameSender, LinkError, Stream};
+use crate::ports::stall::detect_stall;
 use crate::wire::codec::DecodeError;
 use crate::wire::messages::{AppliedThere, Message};
 

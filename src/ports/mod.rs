@@ -8,6 +8,7 @@ pub mod clock;
 pub mod entropy;
 pub mod link;
 pub mod spans;
+pub(crate) mod stall;
 pub mod store;
 mod write_set;
 

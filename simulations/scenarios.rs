@@ -20,7 +20,7 @@ struct Scenario {
     must_reach: &'static [&'static str],
 }
 
-const SCENARIOS: [Scenario; 22] = [
+const SCENARIOS: [Scenario; 23] = [
     Scenario {
         name: "a-day-apart",
         about: "a region is cut off for 24 hours under load: queues and memory stay bounded, then all converge",
@@ -122,6 +122,12 @@ const SCENARIOS: [Scenario; 22] = [
         about: "seed 988 of three nodes: a node is removed, and the lease needs a follower that has stood in a later term",
         mix: || drawn(988, 3),
         must_reach: &["node removed"],
+    },
+    Scenario {
+        name: "a-leader-that-has-missed-its-members",
+        about: "seed 610 of three nodes: a former leader hears nobody that it knows, and a newcomer needs its vote",
+        mix: || drawn(610, 3),
+        must_reach: &["node with an emptied disk taken in again"],
     },
     Scenario {
         name: "a-follower-that-forgets",

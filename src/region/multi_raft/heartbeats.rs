@@ -35,11 +35,13 @@ impl MultiRaft {
                 (!gives_up(group)).then_some((partition, leading.epoch.term))
             })
             .collect();
-        // A leader is bound by its own word, too, unless it relies on nobody's any more.
-        let mut bound = leads.clone();
+        // A leader is bound by its own word, too, unless it relies on nobody's any more. Nor without a majority, when its word gives it no
+        // lease: it may have missed a change of members, and a successor that it does not know may need its vote.
+        let (mut bound, gone) = (leads.clone(), state.liveness.suspected(now));
         bound.retain(|partition, _| {
             let leading = state.groups[usize::from(partition.0)].leading.as_ref();
             leading.is_some_and(|leading| !leading.has_yielded)
+                && state.hears_majority(self.own, *partition, &gone)
         });
         let excepted = state.promises.acknowledge(now, self.own, &bound);
         for partition in bound.keys().filter(|partition| !excepted.contains(partition)) {

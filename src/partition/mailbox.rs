@@ -1,8 +1,8 @@
 //! A partition's mailbox, in which the partition itself lies while nobody works on it (decision 0043).
 //!
 //! Whoever brings a message takes the partition out. What takes microseconds they do themselves, and put it back: so a write begins in the
-//! task of its client, and is answered by the committer's thread. All else they leave to the partition's actor. Nobody waits for a
-//! partition that is out: what comes meanwhile stays in the mailbox, in order, and the actor does it.
+//! task of its client, and is answered by the committer's thread. A raft group applies its entries, too. All else is left to the partition's
+//! actor. Nobody waits for a partition that is out: what comes meanwhile stays in the mailbox, in order, and the actor does it.
 
 use std::any::Any;
 use std::collections::VecDeque;

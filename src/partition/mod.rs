@@ -15,6 +15,7 @@ mod message;
 pub(crate) mod objects;
 pub(crate) mod reading;
 mod recovery;
+mod refusals;
 mod remote;
 mod replication;
 pub mod supervisor;

@@ -1,8 +1,9 @@
 //! The connection to one node, for those who ask it something; while there is none, they are refused at once.
 //!
-//! Short requests share a stream. Whatever waits when that is free goes in one frame, up to a limit. While others wait for answers, so
-//! does what those ask who are about to run; a lone request goes at once. A request is in the table from the call until
-//! it is answered, dropped, timed out or without a connection, and nowhere else.
+//! Small requests share a stream, and large ones another: else a vote would wait behind megabytes of entries (head-of-line blocking).
+//! Whatever waits when its stream is free goes in one frame, up to a limit. While others wait for answers, so does what those ask who are
+//! about to run; a lone request goes at once. A request is in the table from the call until it is answered, dropped, timed out or without
+//! a connection, and nowhere else.
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
@@ -38,6 +39,68 @@ pub(super) async fn gather() {
 /// What a call ends with.
 type Outcome = Result<Bytes, CallError>;
 
+/// The connection to a node of this region or of another one.
+pub(crate) struct PeerConnection {
+    /// For requests that take one place.
+    small: Lane,
+    large: Lane,
+}
+
+impl PeerConnection {
+    /// To a node that was not reached yet.
+    pub(super) fn new(node: NodeId) -> Self {
+        let places = Arc::new(Semaphore::new(limits::CALL_PLACES_MAX));
+        Self {
+            small: Lane::new(node, Arc::clone(&places), 0),
+            large: Lane::new(node, places, limits::CALL_PLACES_FOR_SMALL),
+        }
+    }
+
+    /// Asks something short about a partition, and waits for the answer as long as `timeout`, at most
+    /// [`CALL_TIMEOUT_MS_MAX`](limits::CALL_TIMEOUT_MS_MAX). Requests arrive and are answered in any order. A call that is dropped
+    /// leaves nothing behind here; what was sent may still be answered there.
+    ///
+    /// # Errors
+    /// [`CallError`]: at once when nothing can be sent, when the connection is lost, or when the time is over.
+    pub(crate) async fn call(&self, partition: PartitionId, body: Bytes, timeout: Duration) -> Outcome {
+        let lane = if places(body.len()) == 1 {
+            &self.small
+        } else {
+            &self.large
+        };
+        lane.call(partition, body, timeout).await
+    }
+
+    /// The connection itself, for streams.
+    pub(super) fn connection(&self) -> Result<Arc<dyn Connection>, CallError> {
+        self.small.connection()
+    }
+
+    /// The connection is gone, or another attempt to make one has failed: calls end, and are refused from now on.
+    pub(super) fn down(&self, why: &str) {
+        self.small.down(why);
+        self.large.down(why);
+    }
+
+    /// Takes calls on a new connection, sends them and takes their answers, until it fails.
+    pub(super) async fn run(&self, connection: &Arc<dyn Connection>) -> Result<Infallible, ConnectionError> {
+        // Before anybody can ask questions: they may take all streams that a connection has.
+        let (small, large) = (connection.open_stream().await?, connection.open_stream().await?);
+        tokio::select! {
+            biased;
+            ended = self.small.run(connection, small) => ended,
+            ended = self.large.run(connection, large) => ended,
+        }
+    }
+
+    /// Calls that were not answered yet, and places that are free.
+    #[cfg(test)]
+    pub(super) fn load(&self) -> (usize, usize) {
+        let calls = self.small.lock().calls.len() + self.large.lock().calls.len();
+        (calls, self.small.places.available_permits())
+    }
+}
+
 /// A request that was not answered yet.
 struct Call {
     answer: oneshot::Sender<Outcome>,
@@ -56,25 +119,28 @@ struct Inner {
     next_unsent: CallId,
 }
 
-/// The connection to a node of this region or of another one.
-pub(crate) struct PeerConnection {
+/// The requests that share one stream.
+struct Lane {
     node: NodeId,
     inner: Mutex<Inner>,
+    /// Of all lanes to the node, which counts them together.
     places: Arc<Semaphore>,
+    /// So many of them are left to other lanes.
+    places_spared: usize,
     /// There is something to send.
     wake: Notify,
 }
 
 /// Takes a call out of the table when nobody waits for it any more.
 struct Waiting<'a> {
-    peer: &'a PeerConnection,
+    lane: &'a Lane,
     id: CallId,
 }
 
 impl Waiting<'_> {
     /// Takes the call out; whether it may have been sent, none if it has ended before.
     fn give_up(&self) -> Option<bool> {
-        let call = self.peer.lock().calls.remove(&self.id)?;
+        let call = self.lane.lock().calls.remove(&self.id)?;
         Some(call.unsent.is_none())
     }
 }
@@ -85,9 +151,8 @@ impl Drop for Waiting<'_> {
     }
 }
 
-impl PeerConnection {
-    /// To a node that was not reached yet.
-    pub(super) fn new(node: NodeId) -> Self {
+impl Lane {
+    fn new(node: NodeId, places: Arc<Semaphore>, places_spared: usize) -> Self {
         let inner = Inner {
             connection: Err(Arc::from("it was not reached yet")),
             calls: BTreeMap::new(),
@@ -97,7 +162,8 @@ impl PeerConnection {
         Self {
             node,
             inner: Mutex::new(inner),
-            places: Arc::new(Semaphore::new(limits::CALL_PLACES_MAX)),
+            places,
+            places_spared,
             wake: Notify::new(),
         }
     }
@@ -110,17 +176,11 @@ impl PeerConnection {
         CallError::new(format!("node {} is not connected: {why}", self.node), false)
     }
 
-    /// Asks something short about a partition, and waits for the answer as long as `timeout`, at most
-    /// [`CALL_TIMEOUT_MS_MAX`](limits::CALL_TIMEOUT_MS_MAX). Requests are sent in the order of the calls, and answered in any. A call
-    /// that is dropped leaves nothing behind here; what was sent may still be answered there.
-    ///
-    /// # Errors
-    /// [`CallError`]: at once when nothing can be sent, when the connection is lost, or when the time is over.
-    pub(crate) async fn call(&self, partition: PartitionId, body: Bytes, timeout: Duration) -> Outcome {
+    async fn call(&self, partition: PartitionId, body: Bytes, timeout: Duration) -> Outcome {
         let timeout_ms = timeout.as_millis().min(u128::from(limits::CALL_TIMEOUT_MS_MAX));
         let timeout_ms = u32::try_from(timeout_ms).expect("the limit fits u32");
         let (id, mut answer) = self.enter(partition, body, timeout_ms)?;
-        let waiting = Waiting { peer: self, id };
+        let waiting = Waiting { lane: self, id };
         self.wake.notify_one();
         let timeout = Duration::from_millis(u64::from(timeout_ms));
         let in_time = tokio::time::timeout(timeout, &mut answer).await;
@@ -135,8 +195,7 @@ impl PeerConnection {
         ended.expect("a call that leaves the table is ended, unless its caller gives it up")
     }
 
-    /// The connection itself, for streams.
-    pub(super) fn connection(&self) -> Result<Arc<dyn Connection>, CallError> {
+    fn connection(&self) -> Result<Arc<dyn Connection>, CallError> {
         let connection = self.lock().connection.clone();
         connection.map_err(|why| self.not_connected(&why))
     }
@@ -154,7 +213,11 @@ impl PeerConnection {
             return Err(self.not_connected(why));
         }
         let taken = Arc::clone(&self.places).try_acquire_many_owned(places(len));
-        let taken = taken.map_err(|_| {
+        // `>=`: all but those that are spared can be had.
+        let taken = taken
+            .ok()
+            .filter(|_| self.places.available_permits() >= self.places_spared);
+        let taken = taken.ok_or_else(|| {
             let reason = format!(
                 "too many requests to node {} wait for an answer: try again",
                 self.node
@@ -185,8 +248,7 @@ impl PeerConnection {
         self.lock().connection = Ok(connection);
     }
 
-    /// The connection is gone, or another attempt to make one has failed: calls end, and are refused from now on.
-    pub(super) fn down(&self, why: &str) {
+    fn down(&self, why: &str) {
         let ended = {
             let mut inner = self.lock();
             inner.connection = Err(Arc::from(why));
@@ -202,13 +264,16 @@ impl PeerConnection {
         }
     }
 
-    /// Takes calls on a new connection, sends them and takes their answers, until it fails.
-    pub(super) async fn run(&self, connection: &Arc<dyn Connection>) -> Result<Infallible, ConnectionError> {
-        // Before anybody can ask questions: they may take all streams that a connection has.
+    /// Takes calls on a stream of a new connection, sends them and takes their answers, until it fails.
+    async fn run(
+        &self,
+        connection: &Arc<dyn Connection>,
+        stream: Stream,
+    ) -> Result<Infallible, ConnectionError> {
         let Stream {
             mut sender,
             mut receiver,
-        } = connection.open_stream().await?;
+        } = stream;
         self.up(Arc::clone(connection));
         tokio::select! {
             biased;
@@ -289,12 +354,6 @@ impl PeerConnection {
             }
         }
         Ok(())
-    }
-
-    /// Calls in the table, and places that are free.
-    #[cfg(test)]
-    pub(super) fn load(&self) -> (usize, usize) {
-        (self.lock().calls.len(), self.places.available_permits())
     }
 }
 

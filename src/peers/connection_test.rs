@@ -6,34 +6,30 @@ use futures_util::FutureExt as _;
 
 use super::*;
 use crate::context::peer_node::PeerNode;
-use crate::peers::kit_test::{MemoryConnection, REGION, memory_stream, node_id};
+use crate::peers::kit_test::{MemoryConnection, REGION, connect_to, memory_stream, node_id};
 use crate::ports::link_conformance::within;
 
 const TIMEOUT: Duration = Duration::from_secs(60);
 
-fn up(peer: &PeerConnection) {
-    let (region, node) = (REGION.parse().unwrap(), peer.node);
-    peer.up(MemoryConnection::to(PeerNode { region, node }).0);
+fn up(lane: &Lane) {
+    let (region, node) = (REGION.parse().unwrap(), lane.node);
+    lane.up(MemoryConnection::to(PeerNode { region, node }).0);
 }
 
-fn connected() -> Arc<PeerConnection> {
-    let peer = Arc::new(PeerConnection::new(node_id("n2")));
-    up(&peer);
-    peer
+fn connected() -> Arc<Lane> {
+    let places = Arc::new(Semaphore::new(limits::CALL_PLACES_MAX));
+    let lane = Arc::new(Lane::new(node_id("n2"), places, 0));
+    up(&lane);
+    lane
 }
 
 type Asking = tokio::task::JoinHandle<Outcome>;
 
 /// A call in a task of its own, which is in the table when this returns.
-async fn ask(
-    peer: &Arc<PeerConnection>,
-    partition: u16,
-    body: impl Into<Bytes>,
-    timeout: Duration,
-) -> Asking {
-    let (asking, body, before) = (Arc::clone(peer), body.into(), peer.lock().next_id);
+async fn ask(lane: &Arc<Lane>, partition: u16, body: impl Into<Bytes>, timeout: Duration) -> Asking {
+    let (asking, body, before) = (Arc::clone(lane), body.into(), lane.lock().next_id);
     let task = tokio::spawn(async move { asking.call(PartitionId(partition), body, timeout).await });
-    while peer.lock().next_id == before {
+    while lane.lock().next_id == before {
         tokio::task::yield_now().await;
     }
     task
@@ -43,8 +39,8 @@ async fn outcome(asking: Asking) -> Outcome {
     within(asking).await.unwrap()
 }
 
-fn frame(peer: &PeerConnection) -> Option<Vec<CallRequest>> {
-    let frame = peer.take_frame()?;
+fn frame(lane: &Lane) -> Option<Vec<CallRequest>> {
+    let frame = lane.take_frame()?;
     assert!(frame.len() <= limits::FRAME_BYTES_MAX);
     match Message::decode(&frame).unwrap() {
         Message::Requests(requests) => Some(requests),
@@ -69,28 +65,32 @@ fn answer(id: u64, result: Result<&'static str, &str>) -> CallAnswer {
     }
 }
 
-fn is_empty(peer: &PeerConnection) -> bool {
-    peer.load() == (0, limits::CALL_PLACES_MAX)
+fn load(lane: &Lane) -> (usize, usize) {
+    (lane.lock().calls.len(), lane.places.available_permits())
+}
+
+fn is_empty(lane: &Lane) -> bool {
+    load(lane) == (0, limits::CALL_PLACES_MAX)
 }
 
 #[tokio::test]
 async fn whatever_waits_goes_in_one_frame_and_each_call_gets_its_own_answer() {
-    let peer = connected();
+    let lane = connected();
     let mut asking = Vec::new();
     for partition in 0..5 {
-        asking.push(ask(&peer, partition, format!("body {partition}"), TIMEOUT).await);
+        asking.push(ask(&lane, partition, format!("body {partition}"), TIMEOUT).await);
     }
-    let requests = frame(&peer).unwrap();
+    let requests = frame(&lane).unwrap();
     for (partition, request) in (0..5).zip(&requests) {
         assert_eq!(request.partition, PartitionId(partition));
         assert_eq!(request.body, format!("body {partition}"));
         assert_eq!(request.timeout_ms, 60_000);
     }
-    assert_eq!((requests.len(), frame(&peer)), (5, None));
+    assert_eq!((requests.len(), frame(&lane)), (5, None));
     // In another order, and one of them as a failure.
-    peer.answered(vec![answer(4, Ok("four")), answer(0, Ok("zero"))])
+    lane.answered(vec![answer(4, Ok("four")), answer(0, Ok("zero"))])
         .unwrap();
-    peer.answered(vec![
+    lane.answered(vec![
         answer(2, Ok("two")),
         answer(1, Err("one")),
         answer(3, Ok("three")),
@@ -109,23 +109,23 @@ async fn whatever_waits_goes_in_one_frame_and_each_call_gets_its_own_answer() {
             }
         }
     }
-    assert!(is_empty(&peer));
+    assert!(is_empty(&lane));
 }
 
 #[tokio::test]
 async fn a_lone_request_goes_at_once_and_others_wait_for_those_that_are_about_to_ask() {
-    let peer = connected();
+    let lane = connected();
     let (mut near, mut far) = memory_stream();
-    let mut sending = pin!(peer.send(near.sender.as_mut()));
+    let mut sending = pin!(lane.send(near.sender.as_mut()));
     // Polls the sender once; whether it has sent a frame.
     let mut sends = || {
         assert!(sending.as_mut().now_or_never().is_none());
         far.receiver.receive().now_or_never().is_some()
     };
     assert!(!sends(), "nobody has asked");
-    let first = ask(&peer, 0, "a", TIMEOUT).await;
+    let first = ask(&lane, 0, "a", TIMEOUT).await;
     assert!(sends());
-    let second = ask(&peer, 0, "b", TIMEOUT).await;
+    let second = ask(&lane, 0, "b", TIMEOUT).await;
     assert!(!sends(), "another one may ask in a moment");
     assert!(sends());
     drop((first, second));
@@ -133,57 +133,57 @@ async fn a_lone_request_goes_at_once_and_others_wait_for_those_that_are_about_to
 
 #[tokio::test]
 async fn a_frame_has_a_limit_and_a_larger_request_goes_alone() {
-    let peer = connected();
+    let lane = connected();
     let half = limits::CALL_FRAME_BYTES / 2 - ENVELOPE_BYTES_MAX;
     let mut asking = Vec::new();
     for bytes in [half, half, 1, limits::CALL_BODY_BYTES_MAX, 1] {
-        asking.push(ask(&peer, 0, vec![7; bytes], TIMEOUT).await);
+        asking.push(ask(&lane, 0, vec![7; bytes], TIMEOUT).await);
     }
-    let frames = [(); 5].map(|()| ids(frame(&peer)));
+    let frames = [(); 5].map(|()| ids(frame(&lane)));
     assert_eq!(frames, [vec![0, 1], vec![2], vec![3], vec![4], vec![]]);
     drop(asking);
 }
 
 #[tokio::test]
 async fn a_call_that_is_dropped_is_not_sent_and_leaves_nothing_behind() {
-    let peer = connected();
+    let lane = connected();
     let mut asking = Vec::new();
     for _ in 0..3 {
-        asking.push(ask(&peer, 0, vec![7; limits::CALL_PLACE_BYTES], TIMEOUT).await);
+        asking.push(ask(&lane, 0, vec![7; limits::CALL_PLACE_BYTES], TIMEOUT).await);
     }
     asking[1].abort();
     assert!(within(asking.remove(1)).await.unwrap_err().is_cancelled());
-    assert_eq!(ids(frame(&peer)), [0, 2], "the one that was dropped is not sent");
+    assert_eq!(ids(frame(&lane)), [0, 2], "the one that was dropped is not sent");
     for asking in asking {
         asking.abort();
         assert!(within(asking).await.unwrap_err().is_cancelled());
     }
-    assert!(is_empty(&peer));
+    assert!(is_empty(&lane));
     // Answers that come too late go nowhere.
-    peer.answered(vec![answer(0, Ok("late"))]).unwrap();
+    lane.answered(vec![answer(0, Ok("late"))]).unwrap();
 }
 
 #[tokio::test]
 async fn a_call_ends_with_its_timeout_and_says_whether_it_was_sent() {
-    let peer = connected();
+    let lane = connected();
     let timeout = Duration::from_millis(50);
-    let unsent = outcome(ask(&peer, 0, "a", timeout).await).await.unwrap_err();
+    let unsent = outcome(ask(&lane, 0, "a", timeout).await).await.unwrap_err();
     assert!(!unsent.may_have_run, "{unsent}");
     assert_eq!(unsent.to_string(), "no answer from node n2 within 50 ms");
-    let asking = ask(&peer, 0, "b", timeout).await;
-    assert_eq!(ids(frame(&peer)), [1], "the one before is gone");
+    let asking = ask(&lane, 0, "b", timeout).await;
+    assert_eq!(ids(frame(&lane)), [1], "the one before is gone");
     let sent = outcome(asking).await.unwrap_err();
     assert!(sent.may_have_run, "{sent}");
-    assert!(is_empty(&peer));
+    assert!(is_empty(&lane));
 }
 
 #[tokio::test]
 async fn a_lost_connection_ends_all_calls_and_refuses_further_ones() {
-    let peer = connected();
-    let sent = ask(&peer, 0, "a", TIMEOUT).await;
-    assert_eq!(ids(frame(&peer)), [0]);
-    let unsent = ask(&peer, 0, "b", TIMEOUT).await;
-    peer.down("the cable is cut");
+    let lane = connected();
+    let sent = ask(&lane, 0, "a", TIMEOUT).await;
+    assert_eq!(ids(frame(&lane)), [0]);
+    let unsent = ask(&lane, 0, "b", TIMEOUT).await;
+    lane.down("the cable is cut");
     for (asking, is_sent) in [(sent, true), (unsent, false)] {
         let error = outcome(asking).await.unwrap_err();
         assert_eq!(error.may_have_run, is_sent);
@@ -192,36 +192,36 @@ async fn a_lost_connection_ends_all_calls_and_refuses_further_ones() {
             "the connection to node n2 was lost: the cable is cut"
         );
     }
-    assert!(is_empty(&peer));
-    assert_eq!(frame(&peer), None);
-    let refused = peer.call(PartitionId(0), Bytes::new(), TIMEOUT).now_or_never();
+    assert!(is_empty(&lane));
+    assert_eq!(frame(&lane), None);
+    let refused = lane.call(PartitionId(0), Bytes::new(), TIMEOUT).now_or_never();
     let refused = refused.expect("nothing is waited for").unwrap_err();
     assert_eq!(refused.to_string(), "node n2 is not connected: the cable is cut");
     assert!(!refused.may_have_run);
     // The next connection begins with what is asked from then on.
-    up(&peer);
-    let asking = ask(&peer, 0, "c", TIMEOUT).await;
-    assert_eq!(ids(frame(&peer)), [2]);
-    peer.answered(vec![answer(2, Ok("d"))]).unwrap();
+    up(&lane);
+    let asking = ask(&lane, 0, "c", TIMEOUT).await;
+    assert_eq!(ids(frame(&lane)), [2]);
+    lane.answered(vec![answer(2, Ok("d"))]).unwrap();
     assert_eq!(outcome(asking).await.unwrap(), "d");
 }
 
 #[tokio::test]
 async fn what_is_too_much_is_refused_at_once() {
-    let peer = connected();
+    let lane = connected();
     let too_large = Bytes::from(vec![7; limits::CALL_BODY_BYTES_MAX + 1]);
-    let error = peer.call(PartitionId(0), too_large, TIMEOUT).await.unwrap_err();
+    let error = lane.call(PartitionId(0), too_large, TIMEOUT).await.unwrap_err();
     assert!(
         error.reason.contains("over the limit") && !error.may_have_run,
         "{error}"
     );
-    assert!(is_empty(&peer));
+    assert!(is_empty(&lane));
     // The largest take 512 of 4096 places.
     let mut asking = Vec::new();
     for _ in 0..8 {
-        asking.push(ask(&peer, 0, vec![7; limits::CALL_BODY_BYTES_MAX], TIMEOUT).await);
+        asking.push(ask(&lane, 0, vec![7; limits::CALL_BODY_BYTES_MAX], TIMEOUT).await);
     }
-    let refused = peer.call(PartitionId(0), Bytes::new(), TIMEOUT).await;
+    let refused = lane.call(PartitionId(0), Bytes::new(), TIMEOUT).await;
     let error = refused.unwrap_err();
     assert!(
         error.reason.contains("try again") && !error.may_have_run,
@@ -229,30 +229,56 @@ async fn what_is_too_much_is_refused_at_once() {
     );
     asking[0].abort();
     assert!(within(&mut asking[0]).await.unwrap_err().is_cancelled());
-    let next = ask(&peer, 0, "", TIMEOUT).await;
-    assert_eq!(peer.load(), (8, 511));
+    let next = ask(&lane, 0, "", TIMEOUT).await;
+    assert_eq!(load(&lane), (8, 511));
     drop((asking, next));
 }
 
 #[tokio::test]
+async fn a_small_request_gets_through_however_many_large_ones_wait() {
+    let (region, node) = (REGION.parse().unwrap(), node_id("n2"));
+    let (peers, mut ends) = connect_to(&[PeerNode { region, node }]).await;
+    let call = |bytes| Box::pin(peers.call(node, PartitionId(0), vec![7; bytes].into(), TIMEOUT));
+    let mut waiting = Vec::new();
+    for bytes in [limits::CALL_BODY_BYTES_MAX, limits::CALL_PLACE_BYTES] {
+        // Until they are refused.
+        let mut large = call(bytes);
+        while (&mut large).now_or_never().is_none() {
+            waiting.push(std::mem::replace(&mut large, call(bytes)));
+        }
+    }
+    let mut small = call(limits::CALL_PLACE_BYTES - 1);
+    assert!((&mut small).now_or_never().is_none(), "it has a place");
+    let end = &mut ends[0];
+    let firsts = [
+        (&mut end.calls, limits::CALL_PLACE_BYTES - 1),
+        (&mut end.large_calls, limits::CALL_BODY_BYTES_MAX),
+    ];
+    for (stream, bytes) in firsts {
+        let first = within(next(stream.receiver.as_mut(), "requests")).await.unwrap();
+        assert!(matches!(first, Message::Requests(requests) if requests[0].body.len() == bytes));
+    }
+}
+
+#[tokio::test]
 async fn an_answer_to_what_was_never_sent_is_refused() {
-    let peer = connected();
-    let mut asking = pin!(peer.call(PartitionId(0), Bytes::new(), TIMEOUT));
+    let lane = connected();
+    let mut asking = pin!(lane.call(PartitionId(0), Bytes::new(), TIMEOUT));
     assert!((&mut asking).now_or_never().is_none());
-    assert!(peer.answered(vec![answer(0, Ok(""))]).is_err());
-    assert_eq!(ids(frame(&peer)), [0]);
-    peer.answered(vec![answer(0, Ok("")), answer(0, Ok("twice"))])
+    assert!(lane.answered(vec![answer(0, Ok(""))]).is_err());
+    assert_eq!(ids(frame(&lane)), [0]);
+    lane.answered(vec![answer(0, Ok("")), answer(0, Ok("twice"))])
         .unwrap();
     assert_eq!(within(asking).await.unwrap(), "");
-    assert!(peer.answered(vec![answer(1, Ok(""))]).is_err());
+    assert!(lane.answered(vec![answer(1, Ok(""))]).is_err());
 }
 
 #[tokio::test]
 async fn an_answer_that_meets_the_timeout_is_not_lost_with_its_call() {
-    let peer = connected();
+    let lane = connected();
     // No timeout at all: whichever comes first, the call ends once and leaves the table.
-    let asking = peer.call(PartitionId(0), Bytes::new(), Duration::ZERO);
+    let asking = lane.call(PartitionId(0), Bytes::new(), Duration::ZERO);
     let error = within(asking).await.unwrap_err();
     assert!(error.is_late && !error.may_have_run, "{error}");
-    assert!(is_empty(&peer));
+    assert!(is_empty(&lane));
 }

@@ -421,8 +421,10 @@ impl Connection for MemoryConnection {
 
 /// What another node gets from this one, which the test answers or not.
 pub(crate) struct OtherEnd {
-    /// Short requests.
+    /// Small requests.
     pub(crate) calls: Stream,
+    /// Large ones.
+    pub(crate) large_calls: Stream,
     /// A stream for each question.
     pub(crate) questions: mpsc::UnboundedReceiver<Stream>,
 }
@@ -439,9 +441,13 @@ pub(crate) async fn connect_to(nodes: &[PeerNode]) -> (PeerConnections, Vec<Othe
             // It ends with the test.
             let _ = peer.run(&connection).await;
         });
-        // The first stream is there: the node can be asked.
-        let calls = questions.recv().await.unwrap();
-        ends.push(OtherEnd { calls, questions });
+        // The first streams are there: the node can be asked.
+        let (calls, large_calls) = (questions.recv().await.unwrap(), questions.recv().await.unwrap());
+        ends.push(OtherEnd {
+            calls,
+            large_calls,
+            questions,
+        });
     }
     (PeerConnections(Arc::new(connections)), ends)
 }

@@ -5,7 +5,7 @@
 //! its control stream. What it is for says a `PeerService`: `region` has one for the nodes of this region, `replication` one for those of
 //! others.
 //!
-//! - `PeerConnection::call`: a short request; many at a time share a stream.
+//! - `PeerConnection::call`: a short request; many at a time share a stream, the large ones another.
 //! - `question::ask`: a question whose answer may be large, on a stream of its own.
 //! - `ask_rows`, `serve_rows`: digests and rows of a partition, to compare them or to get what no log has.
 //! - `streams::open`: a stream for all else, such as commits.

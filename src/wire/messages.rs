@@ -217,7 +217,7 @@ pub enum Message {
     Hello(Introduction),
     /// The answer.
     Welcome(Introduction),
-    /// On the stream for short requests: whatever waited.
+    /// On a stream for short requests: whatever waited.
     Requests(Vec<CallRequest>),
     /// On the same stream, back: whatever was ready, in any order.
     Answers(Vec<CallAnswer>),

@@ -11,6 +11,8 @@ pub const HEARTBEATS_UNACKNOWLEDGED_MAX: usize = 16;
 /// connection of such a node has under way here. 1024 partitions have a few each. Over it requests are refused here, and
 /// not read there.
 pub const CALL_PLACES_MAX: usize = 4096;
+/// Of these, so many are for requests that take one place: a vote for each partition, while large entries have all the others.
+pub const CALL_PLACES_FOR_SMALL: usize = CALL_PLACES_MAX / 4;
 /// A request takes one place for each so many bytes that it begins, so that all together hold 64 MiB.
 pub const CALL_PLACE_BYTES: usize = 16 * 1024;
 /// Body of one request between nodes of a region: a frame with room for what is around it.

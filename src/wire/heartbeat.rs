@@ -30,7 +30,7 @@ pub struct NodeHeartbeat {
     pub clock: WallTime,
     /// The stamp that the sender would like to promise to other regions, in the partitions that it leads.
     pub through: Hlc,
-    /// The partitions that the sender leads and does not give up, each with the term.
+    /// The partitions that the sender leads, hearing a majority, and does not give up, each with the term.
     pub leads: BTreeMap<PartitionId, Term>,
     /// The members of the region that the sender knows and hears. It suspects all others.
     pub trusts: BTreeSet<MemberId>,

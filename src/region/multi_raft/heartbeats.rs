@@ -27,21 +27,23 @@ impl MultiRaft {
             let unfit = unfit.as_ref();
             unfit.is_some_and(|unfit| self.can_be_led_by_others(group, unfit))
         };
+        // Without a majority promises give it no lease, and do harm: it may have missed a change of members, and a successor that it does
+        // not know may need the votes that it binds, its own too.
+        let gone = state.liveness.suspected(now);
         let leads: BTreeMap<PartitionId, u64> = (0..)
             .map(PartitionId)
             .zip(&state.groups)
             .filter_map(|(partition, group)| {
                 let leading = group.leading.as_ref().filter(|leading| !leading.is_yielding)?;
-                (!gives_up(group)).then_some((partition, leading.epoch.term))
+                let goes_on = !gives_up(group) && state.hears_majority(self.own, partition, &gone);
+                goes_on.then_some((partition, leading.epoch.term))
             })
             .collect();
-        // A leader is bound by its own word, too, unless it relies on nobody's any more. Nor without a majority, when its word gives it no
-        // lease: it may have missed a change of members, and a successor that it does not know may need its vote.
-        let (mut bound, gone) = (leads.clone(), state.liveness.suspected(now));
+        // A leader is bound by its own word, too, unless it relies on nobody's any more.
+        let mut bound = leads.clone();
         bound.retain(|partition, _| {
             let leading = state.groups[usize::from(partition.0)].leading.as_ref();
             leading.is_some_and(|leading| !leading.has_yielded)
-                && state.hears_majority(self.own, *partition, &gone)
         });
         let excepted = state.promises.acknowledge(now, self.own, &bound);
         for partition in bound.keys().filter(|partition| !excepted.contains(partition)) {

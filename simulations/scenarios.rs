@@ -20,7 +20,7 @@ struct Scenario {
     must_reach: &'static [&'static str],
 }
 
-const SCENARIOS: [Scenario; 23] = [
+const SCENARIOS: [Scenario; 24] = [
     Scenario {
         name: "a-day-apart",
         about: "a region is cut off for 24 hours under load: queues and memory stay bounded, then all converge",
@@ -128,6 +128,12 @@ const SCENARIOS: [Scenario; 23] = [
         about: "seed 610 of three nodes: a former leader hears nobody that it knows, and a newcomer needs its vote",
         mix: || drawn(610, 3),
         must_reach: &["node with an emptied disk taken in again"],
+    },
+    Scenario {
+        name: "a-home-that-is-passed-on-too-early",
+        about: "seed 4564 of three nodes: a node is told to move the home on, and does not hold the partition that its region lacks",
+        mix: || drawn(4564, 3),
+        must_reach: &["home handed over"],
     },
     Scenario {
         name: "a-follower-that-forgets",

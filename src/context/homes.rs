@@ -26,6 +26,13 @@ pub enum NotHome {
     TakingOver { home: RegionId, waits_for: String },
 }
 
+impl NotHome {
+    pub(crate) fn lacks_writes(home: RegionId, last_home: RegionId) -> Self {
+        let waits_for = format!("waits for what {last_home} has written");
+        Self::TakingOver { home, waits_for }
+    }
+}
+
 /// What is under way that relies on this region being the home of a namespace.
 #[derive(Debug, Default)]
 pub struct Homes {
@@ -113,6 +120,5 @@ pub(crate) fn check_home(
     if has_all {
         return Ok(());
     }
-    let waits_for = format!("waits for what {} has written", takeover.from);
-    Err(NotHome::TakingOver { home, waits_for })
+    Err(NotHome::lacks_writes(home, takeover.from))
 }

@@ -8,13 +8,14 @@
 //! Where this node has its region to itself it counts what it has begun ([`Homes`](crate::context::homes::Homes)). Among several it asks the leaders of the
 //! partitions, through whom everything goes (`region/homes.rs`).
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use tokio::time::{Instant, timeout_at};
 
 use crate::context::admissions::Admission;
 use crate::context::errors::{Committed, RegionError};
-use crate::context::homes::{DRAIN_POLL, check_home};
+use crate::context::homes::{DRAIN_POLL, NotHome, check_home};
 use crate::context::namespaces;
 use crate::context::views::Answer;
 use crate::coordinator::buckets::refused;
@@ -110,12 +111,15 @@ impl LocalRegion {
         {
             return Err(not_ours(region, decider));
         }
+        let is_moving = current.home_region != wanted.home_region;
         if current.home_region == Some(own) && !change.is_forced {
             // A home that takes over has not seen the last word of the one before.
             check_home(&self.parts.context, namespace, PartitionScope::All)
                 .map_err(|error| RegionError::Conflict(error.to_string()))?;
+            if let Some(takeover) = current.takeover.as_ref().filter(|_| is_moving) {
+                self.check_taken_over(takeover).await?;
+            }
         }
-        let is_moving = current.home_region != wanted.home_region;
         // What was decided by others, or is still relied on, is not replaced but overruled: the ledger tells.
         let overrules = change.is_forced && (is_moving || elsewhere.is_some());
         wanted.takeover = match current.home_region {
@@ -157,6 +161,31 @@ impl LocalRegion {
             finished.map_err(|error| begun(&error))?;
         }
         Ok(self.parts.context.namespaces.get(namespace))
+    }
+
+    /// Refuses unless the region has all that its last home has written, also in partitions that this node does not hold. The next home
+    /// will wait only for what this one has.
+    async fn check_taken_over(&self, takeover: &Takeover) -> Result<(), RegionError> {
+        let context = &self.parts.context;
+        let mut lacking: Vec<_> = takeover.needs.iter().flatten().collect();
+        lacking.retain(|(partition, needed)| {
+            !context
+                .partitions
+                .read(*partition, |view| view.vector.covers_all(needed))
+        });
+        if let Some(groups) = self.parts.groups.as_ref().filter(|_| !lacking.is_empty()) {
+            let of_leaders: BTreeMap<_, _> = groups.drained_vectors().await?.into_iter().collect();
+            lacking.retain(|(partition, needed)| {
+                !of_leaders
+                    .get(partition)
+                    .is_some_and(|has| has.covers_all(needed))
+            });
+        }
+        if lacking.is_empty() {
+            return Ok(());
+        }
+        let waiting = NotHome::lacks_writes(context.identity.region, takeover.from);
+        Err(RegionError::Conflict(waiting.to_string()))
     }
 
     async fn check_wanted(

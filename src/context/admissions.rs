@@ -3,6 +3,7 @@
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::time::Duration;
 
 use bytes::Bytes;
 use tokio::sync::OwnedSemaphorePermit;
@@ -276,6 +277,17 @@ impl Admissions {
         self.is_stopping.load(Ordering::Acquire)
     }
 
+    /// Waits until no request has come to this node, which stops, for so long. The caller bounds the time.
+    pub async fn wait_until_quiet(&self, quiet: Duration) {
+        loop {
+            let before = self.refused(NotAdmitted::Stopping);
+            tokio::time::sleep(quiet).await;
+            if self.refused(NotAdmitted::Stopping) == before {
+                return;
+            }
+        }
+    }
+
     /// Requests that are admitted and not finished.
     pub fn under_way(&self) -> usize {
         self.under_way.requests.load(Ordering::Relaxed)
@@ -323,6 +335,20 @@ mod tests {
         ] {
             assert_eq!(admissions.refused(why), times, "{}", why.name());
         }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn it_is_not_quiet_while_requests_are_refused() {
+        let (admissions, begun) = (Admissions::default(), tokio::time::Instant::now());
+        admissions.stop();
+        let asking = async {
+            for _ in 0..5 {
+                tokio::time::sleep(Duration::from_millis(70)).await;
+                admissions.admit(0, None).unwrap_err();
+            }
+        };
+        tokio::join!(asking, admissions.wait_until_quiet(Duration::from_millis(100)));
+        assert_eq!(begun.elapsed(), Duration::from_millis(500));
     }
 
     #[test]

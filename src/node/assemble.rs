@@ -63,6 +63,10 @@ use crate::storage::{Identity, NodeChunks};
 const ACTORS_TIMEOUT: Duration = Duration::from_secs(5);
 /// The way to the farthest region and back, generously.
 const REGION_ROUND_TRIP: Duration = Duration::from_millis(500);
+/// A node that stops is asked by nobody any more after so long without a request: who is refused asks again each 20 ms.
+const QUIET: Duration = Duration::from_millis(200);
+/// How long it waits for that: enough for an election, also where a partition could not be handed over.
+const LINGER_MAX: Duration = Duration::from_secs(3);
 
 /// What a node stands on.
 pub struct NodePorts {
@@ -255,6 +259,9 @@ impl Assembly {
             if !self.context.peers.is_empty() {
                 sleep_until(heard.min(deadline)).await;
             }
+            // The nodes of this region do the same until they know the next leader. If there is none, they would for ever.
+            let quiet = self.context.admissions.wait_until_quiet(QUIET);
+            let _ = timeout_at(deadline.min(Instant::now() + LINGER_MAX), quiet).await;
         }
         self.peers.stop().await;
         self.network.shutdown().await;

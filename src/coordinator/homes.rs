@@ -174,7 +174,8 @@ impl LocalRegion {
                 .read(*partition, |view| view.vector.covers_all(needed))
         });
         if let Some(groups) = self.parts.groups.as_ref().filter(|_| !lacking.is_empty()) {
-            let of_leaders: BTreeMap<_, _> = groups.drained_vectors().await?.into_iter().collect();
+            let partitions = lacking.iter().map(|(partition, _)| *partition).collect();
+            let of_leaders: BTreeMap<_, _> = groups.drained_vectors(partitions).await?.into_iter().collect();
             lacking.retain(|(partition, needed)| {
                 !of_leaders
                     .get(partition)
@@ -326,7 +327,7 @@ impl LocalRegion {
     ) -> Result<Vec<(PartitionId, VersionVector)>, RegionError> {
         let context = &self.parts.context;
         if let Some(groups) = &self.parts.groups {
-            return groups.drained_vectors().await;
+            return groups.drained_vectors(context.partitions.ids().collect()).await;
         }
         if !mutation::is_on(Mutation::HandOverAtOnce) {
             while !context.homes.is_idle(namespace) {

@@ -76,13 +76,15 @@ impl MultiRaft {
         }
     }
 
-    /// What each partition has when all has ended that this region has begun as the home of a namespace. That it is not the home any
+    /// What each of the partitions has when all has ended that this region has begun as the home of a namespace. That it is not the home any
     /// more was agreed on before this is called. An error says what it waits for: at once when no majority of a group is heard, else after
     /// some seconds.
-    pub async fn drained_vectors(&self) -> Result<Vec<(PartitionId, VersionVector)>, RegionError> {
-        let all: Vec<PartitionId> = self.context.partitions.ids().collect();
+    pub async fn drained_vectors(
+        &self,
+        partitions: Vec<PartitionId>,
+    ) -> Result<Vec<(PartitionId, VersionVector)>, RegionError> {
         let mut vectors = Vec::new();
-        for some in all.chunks(limits::DRAINING_PARTITIONS_MAX) {
+        for some in partitions.chunks(limits::DRAINING_PARTITIONS_MAX) {
             let asking = some.iter().map(|partition| self.drained_vector(*partition));
             let drained = try_join_all(asking).await?;
             vectors.extend(some.iter().copied().zip(drained));

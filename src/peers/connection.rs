@@ -42,8 +42,8 @@ type Outcome = Result<Bytes, CallError>;
 /// The connection to a node of this region or of another one.
 pub(crate) struct PeerConnection {
     /// For requests that take one place.
-    small: Lane,
-    large: Lane,
+    small: CallQueue,
+    large: CallQueue,
 }
 
 impl PeerConnection {
@@ -51,8 +51,8 @@ impl PeerConnection {
     pub(super) fn new(node: NodeId) -> Self {
         let places = Arc::new(Semaphore::new(limits::CALL_PLACES_MAX));
         Self {
-            small: Lane::new(node, Arc::clone(&places), 0),
-            large: Lane::new(node, places, limits::CALL_PLACES_FOR_SMALL),
+            small: CallQueue::new(node, Arc::clone(&places), 0),
+            large: CallQueue::new(node, places, limits::CALL_PLACES_FOR_SMALL),
         }
     }
 
@@ -63,12 +63,12 @@ impl PeerConnection {
     /// # Errors
     /// [`CallError`]: at once when nothing can be sent, when the connection is lost, or when the time is over.
     pub(crate) async fn call(&self, partition: PartitionId, body: Bytes, timeout: Duration) -> Outcome {
-        let lane = if places(body.len()) == 1 {
+        let queue = if places(body.len()) == 1 {
             &self.small
         } else {
             &self.large
         };
-        lane.call(partition, body, timeout).await
+        queue.call(partition, body, timeout).await
     }
 
     /// The connection itself, for streams.
@@ -120,12 +120,12 @@ struct Inner {
 }
 
 /// The requests that share one stream.
-struct Lane {
+struct CallQueue {
     node: NodeId,
     inner: Mutex<Inner>,
-    /// Of all lanes to the node, which counts them together.
+    /// Of all queues to the node, which counts them together.
     places: Arc<Semaphore>,
-    /// So many of them are left to other lanes.
+    /// So many of them are left to other queues.
     places_spared: usize,
     /// There is something to send.
     wake: Notify,
@@ -133,14 +133,14 @@ struct Lane {
 
 /// Takes a call out of the table when nobody waits for it any more.
 struct Waiting<'a> {
-    lane: &'a Lane,
+    queue: &'a CallQueue,
     id: CallId,
 }
 
 impl Waiting<'_> {
     /// Takes the call out; whether it may have been sent, none if it has ended before.
     fn give_up(&self) -> Option<bool> {
-        let call = self.lane.lock().calls.remove(&self.id)?;
+        let call = self.queue.lock().calls.remove(&self.id)?;
         Some(call.unsent.is_none())
     }
 }
@@ -151,7 +151,7 @@ impl Drop for Waiting<'_> {
     }
 }
 
-impl Lane {
+impl CallQueue {
     fn new(node: NodeId, places: Arc<Semaphore>, places_spared: usize) -> Self {
         let inner = Inner {
             connection: Err(Arc::from("it was not reached yet")),
@@ -180,7 +180,7 @@ impl Lane {
         let timeout_ms = timeout.as_millis().min(u128::from(limits::CALL_TIMEOUT_MS_MAX));
         let timeout_ms = u32::try_from(timeout_ms).expect("the limit fits u32");
         let (id, mut answer) = self.enter(partition, body, timeout_ms)?;
-        let waiting = Waiting { lane: self, id };
+        let waiting = Waiting { queue: self, id };
         self.wake.notify_one();
         let timeout = Duration::from_millis(u64::from(timeout_ms));
         let in_time = tokio::time::timeout(timeout, &mut answer).await;

@@ -11,25 +11,25 @@ use crate::ports::link_conformance::within;
 
 const TIMEOUT: Duration = Duration::from_secs(60);
 
-fn up(lane: &Lane) {
-    let (region, node) = (REGION.parse().unwrap(), lane.node);
-    lane.up(MemoryConnection::to(PeerNode { region, node }).0);
+fn up(queue: &CallQueue) {
+    let (region, node) = (REGION.parse().unwrap(), queue.node);
+    queue.up(MemoryConnection::to(PeerNode { region, node }).0);
 }
 
-fn connected() -> Arc<Lane> {
+fn connected() -> Arc<CallQueue> {
     let places = Arc::new(Semaphore::new(limits::CALL_PLACES_MAX));
-    let lane = Arc::new(Lane::new(node_id("n2"), places, 0));
-    up(&lane);
-    lane
+    let queue = Arc::new(CallQueue::new(node_id("n2"), places, 0));
+    up(&queue);
+    queue
 }
 
 type Asking = tokio::task::JoinHandle<Outcome>;
 
 /// A call in a task of its own, which is in the table when this returns.
-async fn ask(lane: &Arc<Lane>, partition: u16, body: impl Into<Bytes>, timeout: Duration) -> Asking {
-    let (asking, body, before) = (Arc::clone(lane), body.into(), lane.lock().next_id);
+async fn ask(queue: &Arc<CallQueue>, partition: u16, body: impl Into<Bytes>, timeout: Duration) -> Asking {
+    let (asking, body, before) = (Arc::clone(queue), body.into(), queue.lock().next_id);
     let task = tokio::spawn(async move { asking.call(PartitionId(partition), body, timeout).await });
-    while lane.lock().next_id == before {
+    while queue.lock().next_id == before {
         tokio::task::yield_now().await;
     }
     task
@@ -39,8 +39,8 @@ async fn outcome(asking: Asking) -> Outcome {
     within(asking).await.unwrap()
 }
 
-fn frame(lane: &Lane) -> Option<Vec<CallRequest>> {
-    let frame = lane.take_frame()?;
+fn frame(queue: &CallQueue) -> Option<Vec<CallRequest>> {
+    let frame = queue.take_frame()?;
     assert!(frame.len() <= limits::FRAME_BYTES_MAX);
     match Message::decode(&frame).unwrap() {
         Message::Requests(requests) => Some(requests),
@@ -65,37 +65,39 @@ fn answer(id: u64, result: Result<&'static str, &str>) -> CallAnswer {
     }
 }
 
-fn load(lane: &Lane) -> (usize, usize) {
-    (lane.lock().calls.len(), lane.places.available_permits())
+fn load(queue: &CallQueue) -> (usize, usize) {
+    (queue.lock().calls.len(), queue.places.available_permits())
 }
 
-fn is_empty(lane: &Lane) -> bool {
-    load(lane) == (0, limits::CALL_PLACES_MAX)
+fn is_empty(queue: &CallQueue) -> bool {
+    load(queue) == (0, limits::CALL_PLACES_MAX)
 }
 
 #[tokio::test]
 async fn whatever_waits_goes_in_one_frame_and_each_call_gets_its_own_answer() {
-    let lane = connected();
+    let queue = connected();
     let mut asking = Vec::new();
     for partition in 0..5 {
-        asking.push(ask(&lane, partition, format!("body {partition}"), TIMEOUT).await);
+        asking.push(ask(&queue, partition, format!("body {partition}"), TIMEOUT).await);
     }
-    let requests = frame(&lane).unwrap();
+    let requests = frame(&queue).unwrap();
     for (partition, request) in (0..5).zip(&requests) {
         assert_eq!(request.partition, PartitionId(partition));
         assert_eq!(request.body, format!("body {partition}"));
         assert_eq!(request.timeout_ms, 60_000);
     }
-    assert_eq!((requests.len(), frame(&lane)), (5, None));
+    assert_eq!((requests.len(), frame(&queue)), (5, None));
     // In another order, and one of them as a failure.
-    lane.answered(vec![answer(4, Ok("four")), answer(0, Ok("zero"))])
+    queue
+        .answered(vec![answer(4, Ok("four")), answer(0, Ok("zero"))])
         .unwrap();
-    lane.answered(vec![
-        answer(2, Ok("two")),
-        answer(1, Err("one")),
-        answer(3, Ok("three")),
-    ])
-    .unwrap();
+    queue
+        .answered(vec![
+            answer(2, Ok("two")),
+            answer(1, Err("one")),
+            answer(3, Ok("three")),
+        ])
+        .unwrap();
     let texts = ["zero", "one", "two", "three", "four"];
     for (text, asking) in texts.into_iter().zip(asking) {
         match outcome(asking).await {
@@ -109,23 +111,23 @@ async fn whatever_waits_goes_in_one_frame_and_each_call_gets_its_own_answer() {
             }
         }
     }
-    assert!(is_empty(&lane));
+    assert!(is_empty(&queue));
 }
 
 #[tokio::test]
 async fn a_lone_request_goes_at_once_and_others_wait_for_those_that_are_about_to_ask() {
-    let lane = connected();
+    let queue = connected();
     let (mut near, mut far) = memory_stream();
-    let mut sending = pin!(lane.send(near.sender.as_mut()));
+    let mut sending = pin!(queue.send(near.sender.as_mut()));
     // Polls the sender once; whether it has sent a frame.
     let mut sends = || {
         assert!(sending.as_mut().now_or_never().is_none());
         far.receiver.receive().now_or_never().is_some()
     };
     assert!(!sends(), "nobody has asked");
-    let first = ask(&lane, 0, "a", TIMEOUT).await;
+    let first = ask(&queue, 0, "a", TIMEOUT).await;
     assert!(sends());
-    let second = ask(&lane, 0, "b", TIMEOUT).await;
+    let second = ask(&queue, 0, "b", TIMEOUT).await;
     assert!(!sends(), "another one may ask in a moment");
     assert!(sends());
     drop((first, second));
@@ -133,57 +135,57 @@ async fn a_lone_request_goes_at_once_and_others_wait_for_those_that_are_about_to
 
 #[tokio::test]
 async fn a_frame_has_a_limit_and_a_larger_request_goes_alone() {
-    let lane = connected();
+    let queue = connected();
     let half = limits::CALL_FRAME_BYTES / 2 - ENVELOPE_BYTES_MAX;
     let mut asking = Vec::new();
     for bytes in [half, half, 1, limits::CALL_BODY_BYTES_MAX, 1] {
-        asking.push(ask(&lane, 0, vec![7; bytes], TIMEOUT).await);
+        asking.push(ask(&queue, 0, vec![7; bytes], TIMEOUT).await);
     }
-    let frames = [(); 5].map(|()| ids(frame(&lane)));
+    let frames = [(); 5].map(|()| ids(frame(&queue)));
     assert_eq!(frames, [vec![0, 1], vec![2], vec![3], vec![4], vec![]]);
     drop(asking);
 }
 
 #[tokio::test]
 async fn a_call_that_is_dropped_is_not_sent_and_leaves_nothing_behind() {
-    let lane = connected();
+    let queue = connected();
     let mut asking = Vec::new();
     for _ in 0..3 {
-        asking.push(ask(&lane, 0, vec![7; limits::CALL_PLACE_BYTES], TIMEOUT).await);
+        asking.push(ask(&queue, 0, vec![7; limits::CALL_PLACE_BYTES], TIMEOUT).await);
     }
     asking[1].abort();
     assert!(within(asking.remove(1)).await.unwrap_err().is_cancelled());
-    assert_eq!(ids(frame(&lane)), [0, 2], "the one that was dropped is not sent");
+    assert_eq!(ids(frame(&queue)), [0, 2], "the one that was dropped is not sent");
     for asking in asking {
         asking.abort();
         assert!(within(asking).await.unwrap_err().is_cancelled());
     }
-    assert!(is_empty(&lane));
+    assert!(is_empty(&queue));
     // Answers that come too late go nowhere.
-    lane.answered(vec![answer(0, Ok("late"))]).unwrap();
+    queue.answered(vec![answer(0, Ok("late"))]).unwrap();
 }
 
 #[tokio::test]
 async fn a_call_ends_with_its_timeout_and_says_whether_it_was_sent() {
-    let lane = connected();
+    let queue = connected();
     let timeout = Duration::from_millis(50);
-    let unsent = outcome(ask(&lane, 0, "a", timeout).await).await.unwrap_err();
+    let unsent = outcome(ask(&queue, 0, "a", timeout).await).await.unwrap_err();
     assert!(!unsent.may_have_run, "{unsent}");
     assert_eq!(unsent.to_string(), "no answer from node n2 within 50 ms");
-    let asking = ask(&lane, 0, "b", timeout).await;
-    assert_eq!(ids(frame(&lane)), [1], "the one before is gone");
+    let asking = ask(&queue, 0, "b", timeout).await;
+    assert_eq!(ids(frame(&queue)), [1], "the one before is gone");
     let sent = outcome(asking).await.unwrap_err();
     assert!(sent.may_have_run, "{sent}");
-    assert!(is_empty(&lane));
+    assert!(is_empty(&queue));
 }
 
 #[tokio::test]
 async fn a_lost_connection_ends_all_calls_and_refuses_further_ones() {
-    let lane = connected();
-    let sent = ask(&lane, 0, "a", TIMEOUT).await;
-    assert_eq!(ids(frame(&lane)), [0]);
-    let unsent = ask(&lane, 0, "b", TIMEOUT).await;
-    lane.down("the cable is cut");
+    let queue = connected();
+    let sent = ask(&queue, 0, "a", TIMEOUT).await;
+    assert_eq!(ids(frame(&queue)), [0]);
+    let unsent = ask(&queue, 0, "b", TIMEOUT).await;
+    queue.down("the cable is cut");
     for (asking, is_sent) in [(sent, true), (unsent, false)] {
         let error = outcome(asking).await.unwrap_err();
         assert_eq!(error.may_have_run, is_sent);
@@ -192,36 +194,36 @@ async fn a_lost_connection_ends_all_calls_and_refuses_further_ones() {
             "the connection to node n2 was lost: the cable is cut"
         );
     }
-    assert!(is_empty(&lane));
-    assert_eq!(frame(&lane), None);
-    let refused = lane.call(PartitionId(0), Bytes::new(), TIMEOUT).now_or_never();
+    assert!(is_empty(&queue));
+    assert_eq!(frame(&queue), None);
+    let refused = queue.call(PartitionId(0), Bytes::new(), TIMEOUT).now_or_never();
     let refused = refused.expect("nothing is waited for").unwrap_err();
     assert_eq!(refused.to_string(), "node n2 is not connected: the cable is cut");
     assert!(!refused.may_have_run);
     // The next connection begins with what is asked from then on.
-    up(&lane);
-    let asking = ask(&lane, 0, "c", TIMEOUT).await;
-    assert_eq!(ids(frame(&lane)), [2]);
-    lane.answered(vec![answer(2, Ok("d"))]).unwrap();
+    up(&queue);
+    let asking = ask(&queue, 0, "c", TIMEOUT).await;
+    assert_eq!(ids(frame(&queue)), [2]);
+    queue.answered(vec![answer(2, Ok("d"))]).unwrap();
     assert_eq!(outcome(asking).await.unwrap(), "d");
 }
 
 #[tokio::test]
 async fn what_is_too_much_is_refused_at_once() {
-    let lane = connected();
+    let queue = connected();
     let too_large = Bytes::from(vec![7; limits::CALL_BODY_BYTES_MAX + 1]);
-    let error = lane.call(PartitionId(0), too_large, TIMEOUT).await.unwrap_err();
+    let error = queue.call(PartitionId(0), too_large, TIMEOUT).await.unwrap_err();
     assert!(
         error.reason.contains("over the limit") && !error.may_have_run,
         "{error}"
     );
-    assert!(is_empty(&lane));
+    assert!(is_empty(&queue));
     // The largest take 512 of 4096 places.
     let mut asking = Vec::new();
     for _ in 0..8 {
-        asking.push(ask(&lane, 0, vec![7; limits::CALL_BODY_BYTES_MAX], TIMEOUT).await);
+        asking.push(ask(&queue, 0, vec![7; limits::CALL_BODY_BYTES_MAX], TIMEOUT).await);
     }
-    let refused = lane.call(PartitionId(0), Bytes::new(), TIMEOUT).await;
+    let refused = queue.call(PartitionId(0), Bytes::new(), TIMEOUT).await;
     let error = refused.unwrap_err();
     assert!(
         error.reason.contains("try again") && !error.may_have_run,
@@ -229,8 +231,8 @@ async fn what_is_too_much_is_refused_at_once() {
     );
     asking[0].abort();
     assert!(within(&mut asking[0]).await.unwrap_err().is_cancelled());
-    let next = ask(&lane, 0, "", TIMEOUT).await;
-    assert_eq!(load(&lane), (8, 511));
+    let next = ask(&queue, 0, "", TIMEOUT).await;
+    assert_eq!(load(&queue), (8, 511));
     drop((asking, next));
 }
 
@@ -262,23 +264,24 @@ async fn a_small_request_gets_through_however_many_large_ones_wait() {
 
 #[tokio::test]
 async fn an_answer_to_what_was_never_sent_is_refused() {
-    let lane = connected();
-    let mut asking = pin!(lane.call(PartitionId(0), Bytes::new(), TIMEOUT));
+    let queue = connected();
+    let mut asking = pin!(queue.call(PartitionId(0), Bytes::new(), TIMEOUT));
     assert!((&mut asking).now_or_never().is_none());
-    assert!(lane.answered(vec![answer(0, Ok(""))]).is_err());
-    assert_eq!(ids(frame(&lane)), [0]);
-    lane.answered(vec![answer(0, Ok("")), answer(0, Ok("twice"))])
+    assert!(queue.answered(vec![answer(0, Ok(""))]).is_err());
+    assert_eq!(ids(frame(&queue)), [0]);
+    queue
+        .answered(vec![answer(0, Ok("")), answer(0, Ok("twice"))])
         .unwrap();
     assert_eq!(within(asking).await.unwrap(), "");
-    assert!(lane.answered(vec![answer(1, Ok(""))]).is_err());
+    assert!(queue.answered(vec![answer(1, Ok(""))]).is_err());
 }
 
 #[tokio::test]
 async fn an_answer_that_meets_the_timeout_is_not_lost_with_its_call() {
-    let lane = connected();
+    let queue = connected();
     // No timeout at all: whichever comes first, the call ends once and leaves the table.
-    let asking = lane.call(PartitionId(0), Bytes::new(), Duration::ZERO);
+    let asking = queue.call(PartitionId(0), Bytes::new(), Duration::ZERO);
     let error = within(asking).await.unwrap_err();
     assert!(error.is_late && !error.may_have_run, "{error}");
-    assert!(is_empty(&lane));
+    assert!(is_empty(&queue));
 }

@@ -6,7 +6,7 @@ use clap::Args;
 use serde_json::Value;
 
 use crate::cli::client::cluster::{DamagedPartition, NodeScrub};
-use crate::cli::client::{Client, Said};
+use crate::cli::client::{Client, ClientError, Said};
 use crate::cli::client_command::Context;
 use crate::cli::endpoints::SurveyArgs;
 use crate::cli::error::{CliError, Outcome};
@@ -75,10 +75,16 @@ pub(crate) async fn repair(args: RepairArgs, context: &mut Context) -> Result<Ou
 async fn scrub_now(nodes: &[Surveyed], trusted: Option<&str>) -> Vec<Report> {
     let begin = async |client: &Client, _: Option<&str>| client.begin_scrub(trusted).await;
     let mut reports = survey::ask_all(nodes, begin).await;
+    // A node that has not begun would tell of an earlier round afterwards, as if all were well.
+    let have_begun: Vec<bool> = reports.iter().map(|report| report.result.is_ok()).collect();
     let is_busy = |report: &Report| matches!(&report.result, Ok((_, scrub)) if scrub.is_hurried);
     while reports.iter().any(is_busy) {
         tokio::time::sleep(POLL_INTERVAL).await;
-        reports = ask(nodes).await;
+        for (at, report) in ask(nodes).await.into_iter().enumerate() {
+            if have_begun[at] {
+                reports[at] = report;
+            }
+        }
     }
     reports
 }
@@ -104,8 +110,12 @@ fn line(report: &Report) -> String {
     let (_, scrub) = match &report.result {
         Ok(answer) => answer,
         Err(error) => {
+            let what = match error {
+                ClientError::Refused { .. } => "refused",
+                _ => "unreachable",
+            };
             return format!(
-                "{}  unreachable: {}",
+                "{}  {what}: {}",
                 text::escape(&report.endpoint.name()),
                 text::escape(&error.reason())
             );

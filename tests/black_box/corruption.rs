@@ -338,6 +338,18 @@ async fn a_region_that_differs_takes_the_rows_of_the_others_or_of_the_one_that_i
     is_right(eu, 3).await;
     cluster.converged().await;
 
+    // A region that cannot take the rows says so, also while another one is waited for.
+    scrubbed(ap, 0, "nothing was damaged").await;
+    ap.pause_all().await;
+    let both = format!("{},{}", us.url(), ap.url());
+    wait_until("the repair is refused", async || {
+        let ran = atoll(&["repair", "--from", "us-east", "--endpoint", &both]);
+        let is_told = ran.out.contains("refused: the link to us-east is down");
+        check(ran.code == Some(1) && is_told, format!("{ran:?}"))
+    })
+    .await;
+    ap.resume_all().await;
+
     // Two regions have no majority.
     ap.stop().await;
     eu.stop().await;

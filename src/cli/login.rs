@@ -38,8 +38,13 @@ pub(crate) async fn run(args: LoginArgs, context: &mut Context) -> Result<Outcom
         None => read_key()?,
     };
     options.key = Some(key.clone());
-    // A wrong one shows now, and not with the next command. Every key may ask this.
-    Client::new(nodes[0].clone(), options)?.namespaces().await?;
+    // A wrong one shows now, and not with the next command. Every key may list namespaces. But a node that waits for its data cannot, and
+    // an admin must be able to find out why.
+    let client = Client::new(nodes[0].clone(), options)?;
+    match options.auth_key {
+        Some(_) => drop(client.configuration().await?),
+        None => drop(client.namespaces().await?),
+    }
     let file = credentials::keep(&nodes, &key)?;
     let nodes: Vec<String> = nodes.iter().map(ToString::to_string).collect();
     note(&format!("kept in {} for {}", file.display(), nodes.join(", ")));

@@ -78,13 +78,13 @@ async fn a_node_that_others_reach_says_which_command_lets_it_start() {
     let command = quoted.find(|part| part.starts_with("atoll key init"));
     let command: Vec<&str> = command.expect(&refused.log).split(' ').skip(1).collect();
     atoll(&command).expect(0);
-    us.start_with(&["--begin-empty"]).await;
+    // It waits for the data of other regions yet.
+    us.start().await;
     us.call("GET", "/v1/data", "")
         .await
         .problem(401, "unauthenticated");
     us.call("GET", "/health/live", "").await.expect(200);
     let auth_key = us.certificates().join("auth.key");
-    as_admin(&auth_key, us, &["key", "list"]).expect(0);
 
     // What is kept goes with the commands that follow, and to this node alone.
     let kept = cluster.folder().join("kept");
@@ -99,6 +99,9 @@ async fn a_node_that_others_reach_says_which_command_lets_it_start() {
         .says(&["unauthenticated", "atoll login"]);
     run(&["login", "--auth-key", auth_key]).expect(0);
     run(&["config", "show"]).expect(0);
+    us.stop().await;
+    us.start_with(&["--begin-empty"]).await;
+    run(&["key", "list"]).expect(0);
 
     // Another version of the secret is used without a restart. Whoever has the file can say so to the node.
     let (auth_key, certificates) = (Path::new(auth_key), us.certificates());

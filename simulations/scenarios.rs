@@ -20,7 +20,7 @@ struct Scenario {
     must_reach: &'static [&'static str],
 }
 
-const SCENARIOS: [Scenario; 24] = [
+const SCENARIOS: [Scenario; 25] = [
     Scenario {
         name: "a-day-apart",
         about: "a region is cut off for 24 hours under load: queues and memory stay bounded, then all converge",
@@ -134,6 +134,12 @@ const SCENARIOS: [Scenario; 24] = [
         about: "seed 4564 of three nodes: a node is told to move the home on, and does not hold the partition that its region lacks",
         mix: || drawn(4564, 3),
         must_reach: &["home handed over"],
+    },
+    Scenario {
+        name: "a-promise-after-a-full-disk",
+        about: "seed 1566 of three nodes: a commit is agreed on, does not get into the leader's rows, and the disk has room again",
+        mix: || drawn(1566, 3),
+        must_reach: &["region unhealthy"],
     },
     Scenario {
         name: "a-follower-that-forgets",

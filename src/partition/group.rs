@@ -154,6 +154,8 @@ impl PartitionEngine {
     fn apply(&mut self, agreed: Agreed) -> Result<Option<Command>, String> {
         let committed = self.member().committed(&agreed.entry)?;
         if committed.is_applied {
+            // No write follows that would show that nothing waits any more.
+            self.show_state();
             if committed.is_barrier {
                 self.serve();
             }

@@ -190,11 +190,13 @@ impl PartitionEngine {
         let (root, held) = (self.digest.root(), self.inbox.len());
         // What others have proposed comes in between: the commit that this leader has proposed keeps its stamps, which nobody knows yet.
         let is_open = self.replication.is_open();
+        // Nor does anybody know those of a commit that was agreed on, and that a full disk has kept out of the rows.
+        let is_behind = self.replication.is_behind(false);
         self.context.partitions.update(self.partition, |view| {
             // What is proposed is in the digest already, and in no row yet.
             let root = if is_open { view.digest_root } else { root };
             view.update(&self.state, root);
-            view.is_preparing = is_open;
+            view.is_preparing = is_behind;
             view.held_commits = held;
             view.missing = still_missing(view.missing.take(), &self.state);
         });

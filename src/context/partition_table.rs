@@ -29,7 +29,8 @@ pub struct PartitionView {
     pub stamps: BTreeMap<RegionId, Hlc>,
     /// What the other regions have said of it.
     pub coverage: Coverage,
-    /// A local commit is on its way to the disk, and has or will have stamps that nobody knows of yet.
+    /// A local commit is on its way to the disk, and has or will have stamps that nobody knows of yet; or entries that were agreed on wait
+    /// for the rows, which may hold such a commit. Nothing is promised to other regions meanwhile.
     pub is_preparing: bool,
     /// An entry is on its way into the store: what it changes may show in reads before it shows here.
     pub is_writing: bool,

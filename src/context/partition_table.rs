@@ -31,7 +31,7 @@ pub struct PartitionView {
     pub coverage: Coverage,
     /// A local commit is on its way to the disk, and has or will have stamps that nobody knows of yet; or entries that were agreed on wait
     /// for the rows, which may hold such a commit. Nothing is promised to other regions meanwhile.
-    pub is_preparing: bool,
+    pub has_unknown_stamps: bool,
     /// An entry is on its way into the store: what it changes may show in reads before it shows here.
     pub is_writing: bool,
     pub digest_root: DigestSum,
@@ -66,7 +66,7 @@ impl PartitionView {
         self.vector.clone_from(&state.vector);
         self.stamps.clone_from(&state.stamps);
         self.coverage.advance(&self.vector);
-        self.is_preparing = false;
+        self.has_unknown_stamps = false;
         self.is_writing = false;
         self.digest_root = digest_root;
         self.applied_index = state.applied_index;
@@ -170,8 +170,8 @@ impl PartitionTable {
 
     /// A local commit is about to take stamps. To be called before it does: what is promised to other regions rests on
     /// it.
-    pub fn begin_preparing(&self, partition: PartitionId) {
-        self.lock(partition).is_preparing = true;
+    pub fn begin_stamping(&self, partition: PartitionId) {
+        self.lock(partition).has_unknown_stamps = true;
     }
 
     /// A partition is about to change the store. To be called before it does; the next update ends it.
@@ -201,7 +201,7 @@ impl PartitionTable {
     }
 
     /// The highest stamp of an own commit that is durable. Whatever takes a stamp from now on gets a greater one, also
-    /// after a restart; partitions that were preparing already may have lower ones.
+    /// after a restart; commits that were on their way already may have lower ones.
     pub fn own_through(&self) -> Hlc {
         Hlc(self.own_through.load(Ordering::Acquire))
     }

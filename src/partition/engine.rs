@@ -312,7 +312,7 @@ impl PartitionEngine {
             return Ok(());
         }
         self.refuse_growth(builder, &waiting.writes);
-        self.context.partitions.begin_preparing(self.partition);
+        self.context.partitions.begin_stamping(self.partition);
         let transactions = waiting.writes.iter().map(|write| &write.transaction);
         let changes_max: usize = transactions
             .clone()

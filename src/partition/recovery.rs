@@ -196,7 +196,7 @@ impl PartitionEngine {
             // What is proposed is in the digest already, and in no row yet.
             let root = if is_open { view.digest_root } else { root };
             view.update(&self.state, root);
-            view.is_preparing = is_behind;
+            view.has_unknown_stamps = is_behind;
             view.held_commits = held;
             view.missing = still_missing(view.missing.take(), &self.state);
         });

@@ -327,8 +327,9 @@ impl Shipper {
                     vectors.push((partition, view.vector.clone()));
                     sums.push((partition, view.digest_root.short()));
                 }
-                let is_preparing = view.is_preparing && !mutation::is_on(Mutation::PromiseTooMuch);
-                if is_preparing || except.contains(&partition) {
+                let has_unknown_stamps =
+                    view.has_unknown_stamps && !mutation::is_on(Mutation::PromiseTooMuch);
+                if has_unknown_stamps || except.contains(&partition) {
                     busy.push(partition);
                 }
             });

@@ -301,7 +301,7 @@ async fn heartbeats_tell_what_is_led_when_it_is_new_and_promise_what_the_others_
     node.lead(Q, 2, 12);
     link.tell(ShipperMessage::Heartbeat);
     assert_eq!(link.heartbeat().await, Some((None, Hlc(9), vec![P])));
-    node.context.partitions.begin_preparing(Q);
+    node.context.partitions.begin_stamping(Q);
     node.lead(P, 3, 12);
     link.tell(ShipperMessage::Heartbeat);
     let led = Some(leads(&[(P, 3), (Q, 2)]));

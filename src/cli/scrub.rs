@@ -1,5 +1,6 @@
 //! `atoll scrub` and `atoll repair`: whether rows have changed on the disks without being written, or differ between regions.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use clap::Args;
@@ -25,7 +26,8 @@ Examples:
 
 Each node reads all its rows again and again ([storage] scrub_interval_ms in regions.toml), and takes the right ones from another node \
 where some have changed on the disk without being written, or where most nodes of its region, or most regions, have others; `atoll conflicts` shows what they were. \
-Only nodes that --config or --endpoint names are asked. The exit code is 1 if a node does not answer, or has rows that are not right still.")]
+Only nodes that --config or --endpoint names are asked. The exit code is 1 if a node does not answer, or has rows that cannot be read or are not right still. \
+A copy that could not be compared is named, and does not change the exit code: ask again when `atoll status` shows it well.")]
 pub(crate) struct ScrubArgs {
     #[command(flatten)]
     survey: SurveyArgs,
@@ -96,7 +98,10 @@ fn show(reports: &[Report], was_read: bool, context: &mut Context) -> Result<Out
     context.show(&json, &lines.join("\n"))?;
     let is_well = |scrub: &NodeScrub| {
         let differs = !scrub.undecided.is_empty() || !scrub.differing_from_leader.is_empty();
-        scrub.damaged.is_empty() && !differs && (scrub.ended.is_some() || !was_read)
+        scrub.damaged.is_empty()
+            && scrub.unread.is_empty()
+            && !differs
+            && (scrub.ended.is_some() || !was_read)
     };
     let is_well = |report: &Report| report.result.as_ref().is_ok_and(|(_, scrub)| is_well(scrub));
     Ok(Outcome::from(reports.iter().all(is_well)))
@@ -122,9 +127,15 @@ fn line(report: &Report) -> String {
         }
     };
     let node = text::escape(&scrub.node);
-    let ended = match &scrub.ended {
-        Some(ended) => format!("all rows read at {}", text::escape(ended)),
-        None => "not all rows read yet since it was started".to_owned(),
+    let unread: Vec<usize> = scrub.unread.iter().map(|unread| unread.partition).collect();
+    let ended = match (scrub.unread.first(), &scrub.ended) {
+        (Some(first), _) => format!(
+            "partition {} could not be read, and is tried again soon ({})",
+            text::ranges(&unread),
+            text::escape(&first.error)
+        ),
+        (None, Some(ended)) => format!("all rows read at {}", text::escape(ended)),
+        (None, None) => "not all rows read yet since it was started".to_owned(),
     };
     let partitions = |of: &[DamagedPartition]| -> Vec<usize> { of.iter().map(|of| of.partition).collect() };
     let (damaged, undecided) = (partitions(&scrub.damaged), partitions(&scrub.undecided));
@@ -150,5 +161,19 @@ fn line(report: &Report) -> String {
             text::ranges(partitions)
         ),
     };
-    format!("{node}  {ended}; {found}{differs}{inside}")
+    let nodes = not_compared("node", &scrub.nodes_not_compared);
+    let regions = not_compared("region", &scrub.regions_not_compared);
+    format!("{node}  {ended}; {found}{differs}{inside}{nodes}{regions}")
+}
+
+/// Else "nothing was damaged" would be taken for "all copies are equal".
+fn not_compared(kind: &str, copies: &BTreeMap<String, Vec<usize>>) -> String {
+    let mut said = String::new();
+    for (name, partitions) in copies {
+        let (name, partitions) = (text::escape(name), text::ranges(partitions));
+        said += &format!(
+            "; partition {partitions} not compared with {kind} {name}, which was away or not in step"
+        );
+    }
+    said
 }

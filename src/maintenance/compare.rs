@@ -60,8 +60,8 @@ pub(super) struct OtherCopy<Id> {
 pub(super) struct Copies<Id> {
     own: Id,
     pub(super) others: Vec<OtherCopy<Id>>,
-    /// With this one, and with those that cannot be asked.
-    count: usize,
+    /// All but this one, also those that cannot be asked.
+    expected: Vec<Id>,
     trusted: Option<Id>,
 }
 
@@ -69,6 +69,8 @@ pub(super) struct Copies<Id> {
 struct Compared<Id> {
     /// Those of which it is known whether they differ.
     known: BTreeSet<Id>,
+    /// The rest.
+    unknown: Vec<Id>,
     differing: BTreeSet<Id>,
     undecided_rows: usize,
 }
@@ -93,7 +95,7 @@ impl Scrubber {
         Copies {
             own,
             others: nodes.iter().filter_map(other).collect(),
-            count: nodes.len() + 1,
+            expected: nodes,
             trusted: None,
         }
     }
@@ -119,7 +121,7 @@ impl Scrubber {
         Copies {
             own: context.identity.region,
             others,
-            count: context.peers.len() + 1,
+            expected: context.peers.iter().map(|peer| peer.region()).collect(),
             trusted: context.scrub().trusted,
         }
     }
@@ -129,6 +131,10 @@ impl Scrubber {
         let context = &self.context;
         if context.groups.holds(partition) {
             let found = self.compare_with(partition, &self.nodes(partition)).await?;
+            context
+                .scrub()
+                .nodes_not_compared
+                .insert(partition, found.unknown);
             // Else only the next entry would tell, which may never come.
             if let Some(leader) = context.groups.leader(partition)
                 && found.known.contains(&leader)
@@ -137,17 +143,24 @@ impl Scrubber {
                 let partitions = &context.partitions;
                 partitions.update(partition, |view| view.differs_from_leader = differs);
             }
+        } else {
+            context.scrub().nodes_not_compared.remove(&partition);
         }
         let links = || context.peers.iter().flat_map(|peer| peer.links());
         if !context.groups.leads(partition) {
             // It is another node's to say.
             context.scrub().undecided.remove(&partition);
+            context.scrub().regions_not_compared.remove(&partition);
             for link in links() {
                 link.compared(partition, true);
             }
             return Ok(());
         }
         let found = self.compare_with(partition, &self.regions(partition)).await?;
+        context
+            .scrub()
+            .regions_not_compared
+            .insert(partition, found.unknown);
         for link in links() {
             let region = link.peer().region;
             if found.known.contains(&region) {
@@ -187,7 +200,9 @@ impl Scrubber {
             differing.extend(found.differing);
         }
         known.extend(&differing);
+        let unknown = copies.expected.iter().filter(|id| !known.contains(id));
         Ok(Compared {
+            unknown: unknown.copied().collect(),
             known,
             differing,
             undecided_rows,
@@ -234,7 +249,8 @@ impl Scrubber {
         copies: &Copies<Id>,
         leaves: BTreeSet<LeafId>,
     ) -> Result<Reconciliation<Id>, ScrubError> {
-        let (context, own, count, trusted) = (&self.context, copies.own, copies.count, copies.trusted);
+        let (context, own, trusted) = (&self.context, copies.own, copies.trusted);
+        let count = copies.expected.len() + 1;
         let held = context.groups.holding_since(partition);
         let (store, wanted) = (Arc::clone(&context.store), leaves.clone());
         let read = move || -> Result<_, ReadError> {

@@ -35,11 +35,14 @@ pub(super) enum ScrubError {
 }
 
 impl ScrubError {
-    /// What is on the disk cannot be read.
+    /// What is on the disk cannot be read: it is not what was written, or the disk gives an error in its place.
     fn is_damage(&self) -> bool {
         matches!(
             self,
-            Self::Read(ReadError::Decode(_) | ReadError::Store(StoreError::Corrupted { .. }))
+            Self::Read(
+                ReadError::Decode(_)
+                    | ReadError::Store(StoreError::Corrupted { .. } | StoreError::Engine { .. })
+            )
         )
     }
 }
@@ -106,13 +109,19 @@ impl Scrubber {
             self.look(partition).await?;
             self.compare(partition).await
         };
-        if let Err(error) = Box::pin(looked).await {
-            if error.is_damage() {
-                self.context.scrub().note_damaged(partition, 1);
-            }
-            let (region, error) = (self.context.identity.region, error_chain(&error));
-            tracing::warn!(%region, %partition, %error, "a partition could not be read for its scrub");
+        let Err(error) = Box::pin(looked).await else {
+            self.context.scrub().unread.remove(&partition);
+            return;
+        };
+        let (region, why) = (self.context.identity.region, error_chain(&error));
+        tracing::warn!(%region, %partition, error = %why, "a partition could not be read for its scrub; trying again soon");
+        let mut progress = self.context.scrub();
+        if error.is_damage() {
+            progress.note_damaged(partition, 1);
         }
+        progress.unread.insert(partition, why);
+        // What passes must not stand as damage, or go unread, for a whole round.
+        progress.doubted.insert(partition);
     }
 
     /// Pauses until the next partition is due, or somebody does not want to wait. What differs from other copies is scrubbed again

@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::model::digest::{DigestSum, LeafId, RowHasher};
 use crate::model::hlc::WallTime;
-use crate::model::ids::{PartitionId, RegionId};
+use crate::model::ids::{NodeId, PartitionId, RegionId};
 use crate::model::limits;
 
 /// Encoded rows by their encoded keys.
@@ -109,9 +109,15 @@ pub struct ScrubProgress {
     pub repaired: u64,
     /// How many leaves of each partition could not be made right when they were read last.
     pub damaged: BTreeMap<PartitionId, usize>,
+    /// Partitions that could not be read to their end the last time, and why.
+    pub unread: BTreeMap<PartitionId, String>,
     /// Rows that differ between regions, where nobody can tell which are right.
     pub undecided: BTreeMap<PartitionId, Undecided>,
-    /// Of these another node has other rows, or has refused those of this one: they are scrubbed soon.
+    /// Nodes of this region whose copy of a partition could not be compared with this one the last time: they were away, or far behind or ahead.
+    pub nodes_not_compared: BTreeMap<PartitionId, Vec<NodeId>>,
+    /// The same of other regions, for the partitions that this node leads.
+    pub regions_not_compared: BTreeMap<PartitionId, Vec<RegionId>>,
+    /// Of these another node has other rows, or has refused those of this one, or they were not read: they are scrubbed soon.
     pub doubted: BTreeSet<PartitionId>,
     /// The region whose rows are right where regions differ, by an operator's word, until the rounds under way have ended.
     pub trusted: Option<RegionId>,

@@ -32,6 +32,8 @@ mod reloadable_server;
 mod request_metrics;
 #[cfg(test)]
 mod restart_test;
+#[cfg(test)]
+mod scrub_test;
 mod servers;
 mod start;
 mod start_error;

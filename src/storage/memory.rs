@@ -91,6 +91,7 @@ struct State {
     landed: Option<Vec<WriteSet>>,
     full: bool,
     failures: Vec<FailedWrite>,
+    view_error: Option<StoreError>,
     /// A write failed: the next one reopens the store first.
     suspect: bool,
     generation: u64,
@@ -154,6 +155,11 @@ impl MemoryStore {
         self.state().failures = vec![outcome; count];
     }
 
+    /// While set, whoever opens a view gets this error.
+    pub fn set_view_error(&self, error: Option<StoreError>) {
+        self.state().view_error = error;
+    }
+
     fn state(&self) -> MutexGuard<'_, State> {
         self.state.lock()
     }
@@ -197,7 +203,11 @@ impl Store for MemoryStore {
     }
 
     fn view(&self) -> Result<Box<dyn StoreView>, StoreError> {
-        Ok(Box::new(MemoryView(self.state().live.clone())))
+        let state = self.state();
+        match &state.view_error {
+            Some(error) => Err(error.clone()),
+            None => Ok(Box::new(MemoryView(state.live.clone()))),
+        }
     }
 
     fn write(&self, sets: &[WriteSet], durability: Durability) -> Result<(), StoreError> {

@@ -341,6 +341,7 @@ async fn a_region_that_differs_takes_the_rows_of_the_others_or_of_the_one_that_i
     // A region that cannot take the rows says so, also while another one is waited for.
     scrubbed(ap, 0, "nothing was damaged").await;
     ap.pause_all().await;
+    scrubbed(ap, 0, "not compared with region eu-west").await;
     let both = format!("{},{}", us.url(), ap.url());
     wait_until("the repair is refused", async || {
         let ran = atoll(&["repair", "--from", "us-east", "--endpoint", &both]);
@@ -349,6 +350,7 @@ async fn a_region_that_differs_takes_the_rows_of_the_others_or_of_the_one_that_i
     })
     .await;
     ap.resume_all().await;
+    scrubbed(ap, 0, "nothing was damaged\n").await;
 
     // Two regions have no majority.
     ap.stop().await;
@@ -390,6 +392,12 @@ async fn the_nodes_of_a_region_repair_each_other_whichever_leads() {
     for node in cluster.nodes() {
         node.waits_for_state("healthy").await;
     }
+
+    let (asked, away) = (&cluster.nodes()[0], &cluster.nodes()[1]);
+    away.stop().await;
+    scrubbed(asked, 0, "not compared with node us-east-2").await;
+    away.start().await;
+    scrubbed(asked, 0, "repaired\n").await;
     cluster.stop_and_verify().await;
 }
 

@@ -92,16 +92,27 @@ pub(crate) struct NodeScrub {
     /// Places that were repaired.
     pub(crate) repaired: u64,
     pub(crate) damaged: Vec<DamagedPartition>,
+    pub(crate) unread: Vec<UnreadPartition>,
     /// Rows differ between regions, and nobody knows who is right.
     pub(crate) undecided: Vec<DamagedPartition>,
     /// Partitions of which the node has other rows than their leader.
     pub(crate) differing_from_leader: Vec<usize>,
+    /// Partitions by the node whose copy could not be asked.
+    pub(crate) nodes_not_compared: BTreeMap<String, Vec<usize>>,
+    pub(crate) regions_not_compared: BTreeMap<String, Vec<usize>>,
 }
 
 /// In a [`NodeScrub`].
 #[derive(Debug, Clone, Deserialize)]
 pub(crate) struct DamagedPartition {
     pub(crate) partition: usize,
+}
+
+/// In a [`NodeScrub`].
+#[derive(Debug, Clone, Deserialize)]
+pub(crate) struct UnreadPartition {
+    pub(crate) partition: usize,
+    pub(crate) error: String,
 }
 
 /// What a probe answers.

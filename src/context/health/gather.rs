@@ -121,8 +121,8 @@ fn damaged(context: &NodeContext) -> Option<String> {
     let damaged = context.scrub().damaged.len();
     if damaged > 0 {
         return Some(format!(
-            "{damaged} partitions have rows that have changed on the disk without being written, and no node that is reached has given the \
-             right ones: see `atoll scrub`"
+            "{damaged} partitions have rows that cannot be read or have changed on the disk without being written, and no node that is reached \
+             has given the right ones: see `atoll scrub`"
         ));
     }
     let differing = context.partitions.differing_from_leaders().len();

@@ -1,5 +1,7 @@
 //! How far this node is with reading all its rows again, and doing it at once.
 
+use std::collections::BTreeMap;
+
 use axum::body::Body;
 use axum::http::{Response, StatusCode};
 use serde::Serialize;
@@ -9,6 +11,7 @@ use crate::api::http_request::HttpRequest;
 use crate::api::problem::Problem;
 use crate::api::v1::data::errors;
 use crate::api::{Api, answer, path};
+use crate::model::ids::PartitionId;
 use crate::model::repair::ScrubProgress;
 use crate::ports::clock::wall_time_text;
 
@@ -30,10 +33,16 @@ pub(crate) struct Scrub {
     repaired: u64,
     /// Partitions with rows that are damaged still.
     damaged: Vec<Damaged>,
+    /// Partitions that could not be read to their end the last time. They are tried again soon.
+    unread: Vec<Unread>,
     /// Partitions with rows that other regions have differently, where no majority tells who is right.
     undecided: Vec<Undecided>,
     /// Partitions of which this node has other rows than the one that leads them in its region.
     differing_from_leader: Vec<u16>,
+    /// For other nodes of the region, the partitions that could not be compared with theirs the last time: they were away, or far behind or ahead.
+    nodes_not_compared: BTreeMap<String, Vec<u16>>,
+    /// The same for other regions, of the partitions that this node leads.
+    regions_not_compared: BTreeMap<String, Vec<u16>>,
 }
 
 /// A partition with damaged rows.
@@ -45,6 +54,15 @@ struct Damaged {
     leaves: usize,
 }
 
+/// A partition that could not be read.
+#[derive(Debug, Serialize, ToSchema)]
+struct Unread {
+    /// Which.
+    partition: u16,
+    /// Why.
+    error: String,
+}
+
 /// A partition with rows that differ between regions.
 #[derive(Debug, Serialize, ToSchema)]
 struct Undecided {
@@ -54,11 +72,23 @@ struct Undecided {
     rows: usize,
 }
 
+fn by_name(copies: &BTreeMap<PartitionId, Vec<impl ToString>>) -> BTreeMap<String, Vec<u16>> {
+    let mut partitions = BTreeMap::<_, Vec<_>>::new();
+    for (partition, names) in copies {
+        for name in names {
+            partitions.entry(name.to_string()).or_default().push(partition.0);
+        }
+    }
+    partitions
+}
+
 fn scrub(api: &Api, progress: &ScrubProgress) -> Scrub {
     let (damaged, undecided) = (progress.damaged.iter(), progress.undecided.iter());
     let differing = api.region.context().partitions.differing_from_leaders();
     Scrub {
         differing_from_leader: differing.iter().map(|partition| partition.0).collect(),
+        nodes_not_compared: by_name(&progress.nodes_not_compared),
+        regions_not_compared: by_name(&progress.regions_not_compared),
         region: api.region.region().to_string(),
         node: api.region.status().node.to_string(),
         ended: progress.ended_at.map(wall_time_text),
@@ -69,6 +99,12 @@ fn scrub(api: &Api, progress: &ScrubProgress) -> Scrub {
             .map(|(partition, leaves)| Damaged {
                 partition: partition.0,
                 leaves: *leaves,
+            })
+            .collect(),
+        unread: (progress.unread.iter())
+            .map(|(partition, error)| Unread {
+                partition: partition.0,
+                error: error.clone(),
             })
             .collect(),
         undecided: undecided

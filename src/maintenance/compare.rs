@@ -69,7 +69,7 @@ pub(super) struct Copies<Id> {
 struct Compared<Id> {
     /// Those of which it is known whether they differ.
     known: BTreeSet<Id>,
-    /// The rest.
+    /// Those that were away, or too far behind or ahead.
     unknown: Vec<Id>,
     differing: BTreeSet<Id>,
     undecided_rows: usize,

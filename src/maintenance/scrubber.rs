@@ -120,7 +120,7 @@ impl Scrubber {
             progress.note_damaged(partition, 1);
         }
         progress.unread.insert(partition, why);
-        // What passes must not stand as damage, or go unread, for a whole round.
+        // The error may be transient, and the next round may be an hour away.
         progress.doubted.insert(partition);
     }
 

@@ -45,7 +45,8 @@ https:
 options: ""
 
 storage:
-  # Beside the data a region that is away costs up to log_retention_bytes (8 GiB), and the last 256 MiB take no writes.
+  # Beside the data a region that is away costs up to log_retention_bytes (8 GiB), and the last 256 MiB take no writes. To change
+  # it later: docs/operations/kubernetes.md, "Larger volumes".
   size: 32Gi
   # Default: the cluster's default class. Every write waits for an fsync: use a local or fast one.
   className: ""
@@ -60,6 +61,10 @@ resources:
 spread:
   machines: required
   zones: preferred
+
+# How long the DNS of this Kubernetes cluster may tell a pod's old address: 30 s by default in CoreDNS. In a region of several
+# nodes a new pod is not ready earlier. With too little an update takes the region's majority away for some seconds.
+dnsTtlSeconds: 30
 
 # For regions that run elsewhere: a Service for each node that publishes its QUIC port (UDP), and not HTTP.
 nodeServices:

@@ -16,8 +16,6 @@ spec:
   # The nodes of a region found it together, so none can wait for the one before. Updates go one by one all the same.
   podManagementPolicy: Parallel
   updateStrategy: {type: RollingUpdate}
-  # A node that has come back gets its partitions back before the next one goes.
-  minReadySeconds: 10
   selector:
     matchLabels: {{- $selector | nindent 6 }}
   template:
@@ -117,7 +115,14 @@ spec:
           # A node that waits for the others of its region, or to be added to it, answers nothing yet. That may take hours and
           # is no reason to restart it.
           startupProbe:
+            {{- if gt (int $region.nodes) 1 }}
+            # An update stops the next pod as soon as this one is ready: minReadySeconds does not count for pods that start
+            # together. So this one waits until the others can find its new address, and it agrees with them again.
+            httpGet: {path: /health/region, port: http, scheme: {{ include "atoll.scheme" $ | upper }}}
+            initialDelaySeconds: {{ $.Values.dnsTtlSeconds }}
+            {{- else }}
             httpGet: {path: /health/live, port: http, scheme: {{ include "atoll.scheme" $ | upper }}}
+            {{- end }}
             periodSeconds: 2
             timeoutSeconds: 2
             failureThreshold: 43200

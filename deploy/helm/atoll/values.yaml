@@ -66,6 +66,12 @@ spread:
 # nodes a new pod is not ready earlier. With too little an update takes the region's majority away for some seconds.
 dnsTtlSeconds: 30
 
+# Pauses rolling updates while another pod of the same region is not ready. The guard is a
+# ValidatingAdmissionPolicy, so installing it requires cluster-wide permissions. Without the guard,
+# an update can stop a second node and cost the region its quorum.
+updateGuard:
+  enabled: true
+
 # For regions that run elsewhere: a Service for each node that publishes its QUIC port (UDP), and not HTTP.
 nodeServices:
   enabled: false

@@ -15,7 +15,9 @@ spec:
   ordinals: {start: 1}
   # The nodes of a region found it together, so none can wait for the one before. Updates go one by one all the same.
   podManagementPolicy: Parallel
-  updateStrategy: {type: RollingUpdate}
+  # The explicit partition makes a recreated pod use the new revision, so an operator can repair a
+  # broken pod by deleting it while updateguard.yaml holds the update.
+  updateStrategy: {type: RollingUpdate, rollingUpdate: {partition: 0}}
   selector:
     matchLabels: {{- $selector | nindent 6 }}
   template:

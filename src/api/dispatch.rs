@@ -12,7 +12,7 @@ use std::time::Instant;
 use axum::body::{Body, HttpBody as _};
 use axum::extract::Request;
 use axum::http::request::Parts;
-use axum::http::{HeaderValue, Method, Response, StatusCode, header};
+use axum::http::{HeaderMap, HeaderValue, Method, Response, StatusCode, header};
 use axum::response::IntoResponse as _;
 use bytes::Bytes;
 use futures_util::FutureExt as _;
@@ -73,6 +73,7 @@ pub(crate) async fn dispatch(api: Arc<Api>, request: Request) -> Result<Response
     if verb == Some(Verb::Head) {
         response = without_body(response);
     }
+    sandbox(response.headers_mut());
     // An answer of another region says so.
     response
         .headers_mut()
@@ -88,6 +89,19 @@ pub(crate) async fn dispatch(api: Arc<Api>, request: Request) -> Result<Response
         duration: started.elapsed(),
     });
     Ok(response)
+}
+
+/// Keeps a browser from running a response as a page. Clients choose the content and the type of a
+/// register, and this origin also serves the admin API.
+fn sandbox(headers: &mut HeaderMap) {
+    headers.insert(
+        header::CONTENT_SECURITY_POLICY,
+        HeaderValue::from_static("sandbox"),
+    );
+    headers.insert(
+        header::X_CONTENT_TYPE_OPTIONS,
+        HeaderValue::from_static("nosniff"),
+    );
 }
 
 /// Errors and panics become answers, too.

@@ -30,6 +30,9 @@ pub const NULL_VERSION: &str = "null";
 /// What the access control list of a version is called, among its headers and in the row of one that was set later.
 pub const ACL: &str = "x-amz-acl";
 
+/// Name under which a multipart upload stores its `x-amz-acl` header, for policy conditions.
+pub const CANNED_ACL: &str = "x-amz-canned-acl";
+
 /// Under what an object that was uploaded in parts keeps the id of that upload, among its headers.
 pub const UPLOAD: &str = "x-amz-upload-id";
 
@@ -161,10 +164,10 @@ impl ObjectVersion {
         }
     }
 
-    /// What clients are shown of its headers, and copies get: neither its [`ACL`] nor its [`UPLOAD`].
+    /// Returns the headers without the internal entries [`ACL`], [`CANNED_ACL`] and [`UPLOAD`].
     pub fn shown_headers(&self) -> impl Iterator<Item = &(String, String)> {
         let headers = self.headers.iter();
-        headers.filter(|(name, _)| ![ACL, UPLOAD].contains(&name.as_str()))
+        headers.filter(|(name, _)| ![ACL, CANNED_ACL, UPLOAD].contains(&name.as_str()))
     }
 
     fn text_bytes(&self) -> usize {

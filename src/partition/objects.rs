@@ -85,11 +85,17 @@ fn said_later(
     part: Option<SubKey>,
     written: Version,
 ) -> Result<Option<Vec<(String, String)>>, ReadError> {
-    let said = part.map(|part| shown(rows, record, part)).transpose()?;
-    Ok(match said.flatten() {
-        Some((_, ObjectValue::Tags(said))) if said.of == written => Some(said.tags),
+    let row = part.map(|part| rows.row(&record.clone().sub_row(part)));
+    let Some(Row::Object(row)) = row.transpose()?.flatten() else {
+        return Ok(None);
+    };
+    // All `null` versions of a key share this row, so the newest of several concurrent values may
+    // belong to a version that has been replaced.
+    let mut newest_first = row.versions().iter().rev();
+    Ok(newest_first.find_map(|version| match &version.value {
+        ObjectValue::Tags(tags) if tags.of == written => Some(tags.tags.clone()),
         _ => None,
-    })
+    }))
 }
 
 /// The version of an object that is wanted, or the current one.

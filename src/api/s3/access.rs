@@ -6,6 +6,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use async_trait::async_trait;
+use axum::http::{HeaderMap, Method};
 use bytes::Bytes;
 use s3s::access::{S3Access, S3AccessContext};
 use s3s::{S3Error, S3ErrorCode, S3Result};
@@ -14,11 +15,12 @@ use crate::api::access::{self, Caller};
 use crate::api::audit::Audited;
 use crate::api::endpoints::Verb;
 use crate::api::problem::Code;
-use crate::api::s3::call::{Asked, Call, key, no_such_bucket, no_such_key, version_id};
-use crate::api::s3::checksums::{Expected, Sums};
+use crate::api::s3::body::decode_chunks;
+use crate::api::s3::call::{Asked, Call, OpenBucket, key, no_such_bucket, no_such_key, version_id};
+use crate::api::s3::checksums::{Expected, Sums, check_length};
 use crate::api::s3::errors::{error, of_name, of_problem, of_region};
 use crate::api::s3::headers::header_text;
-use crate::api::s3::permissions::{Attempt, permission};
+use crate::api::s3::permissions::{Attempt, permission, set_upload_values};
 use crate::api::s3::{guard, rewriting, tags};
 use crate::auth::audit::Call as AuditedCall;
 use crate::context::admissions::Admission;
@@ -29,12 +31,13 @@ use crate::model::access::{Grant, Principal, Role};
 use crate::model::bucket::ObjectQuery;
 use crate::model::ids::{Key, Namespace};
 use crate::model::limits;
+use crate::model::object::{ObjectVersion, UPLOAD};
 use crate::model::policy::{self, ConditionKey, Permission, Policy, RequestContext};
 use crate::model::request::{Action, Query, Request};
 use crate::model::session::Consistency;
 
 /// What they are about is known when more of the request was read. They ask then, with [`Call::bucket_for`].
-const ASKED_LATER: [&str; 3] = ["DeleteObjects", "PostObject", "PutObjectTagging"];
+const ASKED_LATER: [&str; 4] = ["CopyObject", "DeleteObjects", "PostObject", "PutObjectTagging"];
 
 impl Call {
     /// That of the temporary key with which the request is signed.
@@ -95,6 +98,12 @@ impl Call {
             .iter()
             .chain(&caller.grant.policies)
             .chain(self.session_policy());
+        if attempt.upload.is_some()
+            && policies.clone().any(Policy::checks_new_object)
+            && let Some(upload) = self.upload_now(attempt, admission).await?
+        {
+            set_upload_values(&mut context, &upload);
+        }
         let has_acls = node.namespaces.read(attempt.bucket, |known| {
             let bucket = known.bucket.as_ref();
             bucket.is_some_and(|bucket| bucket.takes_acls())
@@ -122,15 +131,44 @@ impl Call {
         (bucket, key): (&Namespace, &Key),
         found: &ObjectView,
     ) -> Result<(), S3Error> {
-        let caller = &self.asked().caller;
         let permission = context.permission.unwrap_or(Permission::GetObject);
         let mut context = context.clone();
         let is_of_object =
             |key: &ConditionKey| matches!(key, ConditionKey::ExistingObjectTag(_) | ConditionKey::ObjectAcl);
         context.values.retain(|(key, _)| !is_of_object(key));
         context.values.extend(said_of(found));
-        let asked = policy::Asked::of(permission, bucket, Some(key.as_str()));
-        match self.allows(caller, &asked, &context) {
+        self.require(permission, (bucket, Some(key)), &context)
+    }
+
+    /// Rejects a write to a multipart upload whose tags or ACL the caller may not set. The first
+    /// check can miss an upload that has not been replicated to this region yet.
+    ///
+    /// # Errors
+    /// 403.
+    pub(super) fn check_upload(
+        &self,
+        bucket: &OpenBucket,
+        key: &Key,
+        upload: &ObjectVersion,
+    ) -> Result<(), S3Error> {
+        let mut context = bucket.context.clone();
+        set_upload_values(&mut context, upload);
+        self.require(Permission::PutObject, (&bucket.name, Some(key)), &context)
+    }
+
+    /// Checks a permission against condition values that have already been collected.
+    ///
+    /// # Errors
+    /// 403.
+    pub(super) fn require(
+        &self,
+        permission: Permission,
+        (bucket, key): (&Namespace, Option<&Key>),
+        context: &RequestContext,
+    ) -> Result<(), S3Error> {
+        let caller = &self.asked().caller;
+        let asked = policy::Asked::of(permission, bucket, key.map(Key::as_str));
+        match self.allows(caller, &asked, context) {
             true => Ok(()),
             false => Err(self.denied(caller, &permission.to_string())),
         }
@@ -176,17 +214,52 @@ impl Call {
             key,
             id,
         };
-        // In the name of the store: whoever asks sees nothing of it, and other regions answer only clients.
+        match self.read_for_policy(query, admission).await? {
+            Answer::Object(found) => Ok(found.filter(|found| !found.version.is_delete_marker)),
+            _ => Err(of_region(RegionError::unexpected())),
+        }
+    }
+
+    /// Returns the attributes that the upload of an attempt was created with. They come from the
+    /// finished object if the client retries a completion.
+    async fn upload_now(
+        &self,
+        attempt: &Attempt<'_>,
+        admission: &Admission,
+    ) -> Result<Option<Arc<ObjectVersion>>, S3Error> {
+        let (Some(id), Some(Ok(key))) = (attempt.upload, attempt.key.map(key)) else {
+            return Ok(None);
+        };
+        let query = ObjectQuery::Upload {
+            bucket: attempt.bucket.clone(),
+            key: key.clone(),
+            id: id.to_owned(),
+            after: 0,
+            limit: 1,
+            whole: 0,
+        };
+        if query.is_bounded()
+            && let Answer::Upload(view) = self.read_for_policy(query, admission).await?
+            && let Some((_, upload)) = view.begun
+        {
+            return Ok(Some(upload));
+        }
+        let current = self.object_now(attempt, key.as_str(), admission).await?;
+        let origin = (UPLOAD.to_owned(), id.to_owned());
+        Ok(current
+            .map(|current| current.version)
+            .filter(|version| version.headers.contains(&origin)))
+    }
+
+    /// Reads from this region with the store's own authority, before the caller is authorized.
+    async fn read_for_policy(&self, query: ObjectQuery, admission: &Admission) -> Result<Answer, S3Error> {
         let request = Request {
             consistency: Some(Consistency::LocalQuorum),
             timeout: self.api.settings.write_timeout,
-            ..Request::new(attempt.bucket.clone(), Action::Read(Query::Objects(query)))
+            ..Request::new(query.bucket().clone(), Action::Read(Query::Objects(query)))
         };
-        match Box::pin(self.api.objects.execute(request, admission)).await {
-            Ok(Answer::Object(found)) => Ok(found.filter(|found| !found.version.is_delete_marker)),
-            Ok(_) => Err(of_region(RegionError::unexpected())),
-            Err(failed) => Err(of_region(failed)),
-        }
+        let answer = Box::pin(self.api.objects.execute(request, admission)).await;
+        answer.map_err(of_region)
     }
 
     /// Who asks, and what they may do. `asker` becomes who that is also where they are refused.
@@ -254,10 +327,18 @@ impl Call {
                 // All that knows no versions is about the current one, whatever the address says.
                 let knows_versions = permission(operation, true) != permission(operation, false);
                 let version = version.filter(|_| knows_versions);
-                let tags = tags::in_header(self.new_tags(operation))?;
+                let sets_tags = matches!(operation, "PutObject" | "CreateMultipartUpload");
+                let tags = header_text(&self.head.headers, "x-amz-tagging").filter(|_| sets_tags);
+                let tags = tags::in_header(tags)?;
+                let writes_upload = matches!(
+                    operation,
+                    "UploadPart" | "UploadPartCopy" | "CompleteMultipartUpload"
+                );
+                let upload = guard::parameter(&self.head, "uploadId").filter(|_| writes_upload);
                 let attempt = Attempt {
                     version: version.as_deref(),
                     tags: &tags,
+                    upload: upload.as_deref(),
                     ..Attempt::new(operation, bucket, question.key.as_deref())
                 };
                 self.look_at_policies(&attempt, &caller, &admission).await?
@@ -274,13 +355,6 @@ impl Call {
             bucket,
             context,
         })
-    }
-
-    /// The tags that the headers give an object. A copy has those of its source, unless they say otherwise.
-    fn new_tags(&self, operation: &str) -> Option<&str> {
-        let text = |name: &str| header_text(&self.head.headers, name);
-        let are_used = operation != "CopyObject" || text("x-amz-tagging-directive") == Some("REPLACE");
-        text("x-amz-tagging").filter(|_| are_used)
     }
 
     fn audited(&self, question: &Question, asker: Principal) -> Option<Box<Audited>> {
@@ -363,20 +437,17 @@ impl S3Access for Access {
         }
         *call.audited.lock() = audited;
         begun.map_err(|problem| of_problem(&problem))?;
-        let asked = decided?;
+        // First, so that a policy that requires encryption does not hide that it is unsupported.
         guard::check_features(&call.head.headers)?;
+        let asked = decided?;
+        guard::check_subresource(&question.operation, &call.head)?;
         let mut rewritten = None;
         // The bytes of objects are read as they are stored, all else is a document.
         if !matches!(
             question.operation.as_str(),
             "PutObject" | "UploadPart" | "PostObject"
         ) {
-            let expected = match question.operation.as_str() {
-                // It says what the checksum of the object will be.
-                "CompleteMultipartUpload" => Expected::default(),
-                _ => Expected::of(&call.head.headers)?,
-            };
-            rewritten = check_document(call, &asked.admission, &expected).await?;
+            rewritten = check_document(call, &asked.admission, &question.operation).await?;
         }
         call.body.count_for(asked.admission.clone());
         // It is asked once.
@@ -396,18 +467,16 @@ impl S3Access for Access {
 async fn check_document(
     call: &Call,
     admission: &Admission,
-    expected: &Expected,
+    operation: &str,
 ) -> Result<Option<Bytes>, S3Error> {
     let body = call.body.read(admission, limits::S3_DOCUMENT_BYTES_MAX).await?;
+    let (decoded, trailers) = decode_chunks(&call.head.headers, &body)?.unzip();
+    let body = decoded.clone().unwrap_or(body);
+    verify_document(call, operation, &body, trailers.as_ref())?;
     // `>`: exactly so many are taken.
     if body.iter().filter(|byte| **byte == b'<').count() > limits::S3_DOCUMENT_TAGS_MAX {
         let detail = "the document has more elements than any that S3 knows";
         return Err(error(S3ErrorCode::MalformedXML, detail));
-    }
-    if !body.is_empty() && !expected.is_empty() {
-        let mut sums = Sums::new(expected.algorithm());
-        sums.update(&body);
-        expected.check(&mut sums.finish(), None)?;
     }
     let document = std::str::from_utf8(&body).ok();
     let readable = document.and_then(rewriting::readable).unwrap_or_default();
@@ -416,5 +485,35 @@ async fn check_document(
         let detail = "the document is too long when its text stands in it without CDATA: send several";
         return Err(error(S3ErrorCode::EntityTooLarge, detail));
     }
-    Ok((!readable.is_empty()).then(|| Bytes::from(readable)))
+    // s3s cannot parse a framed document. It verifies the chunk signatures in `rewriting`.
+    Ok((!readable.is_empty()).then(|| Bytes::from(readable)).or(decoded))
+}
+
+/// Verifies every digest that a request supplies for its document. s3s verifies only the payload
+/// hash, and reports a mismatch as an internal error.
+fn verify_document(
+    call: &Call,
+    operation: &str,
+    body: &[u8],
+    trailers: Option<&HeaderMap>,
+) -> Result<(), S3Error> {
+    let headers = &call.head.headers;
+    let expected = match operation {
+        "CompleteMultipartUpload" => Expected::without_checksum(headers)?,
+        _ => Expected::of(headers)?,
+    };
+    // If the operation takes a document, an empty body may be the result of tampering.
+    let takes_document = matches!(call.head.method, Method::PUT | Method::POST)
+        && !matches!(
+            operation,
+            "CopyObject" | "UploadPartCopy" | "CreateMultipartUpload"
+        );
+    if body.is_empty() && !takes_document {
+        return Ok(());
+    }
+    check_length(headers, None, body.len() as u64)?;
+    let expected = expected.with_payload_hash(headers);
+    let mut sums = Sums::new(expected.algorithms());
+    sums.update(body);
+    expected.check(&mut sums.finish(), trailers)
 }

@@ -1,6 +1,6 @@
 //! Access control lists over S3, whether a bucket has any, and what keeps it from being public. What they mean is in `model/policy/acl.rs`.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use axum::http::HeaderMap;
 use s3s::dto::{self, ObjectOwnership};
@@ -11,14 +11,13 @@ use crate::api::s3::call::{Call, OpenBucket};
 use crate::api::s3::documents::Document;
 use crate::api::s3::errors::error;
 use crate::api::s3::headers::header_text;
-use crate::api::s3::permissions::Attempt;
 use crate::api::s3::tags::{change, tagged};
 use crate::model::access::{AccessKeyId, Principal, Resource, Role};
 use crate::model::bucket::{self, Bucket};
 use crate::model::ids::{Key, Namespace};
 use crate::model::limits;
-use crate::model::object::ACL;
-use crate::model::policy::{Acl, AclRight, Grantee, Permission};
+use crate::model::object::{ACL, ObjectVersion};
+use crate::model::policy::{Acl, AclRight, ConditionKey, Grantee, Permission, RequestContext};
 use crate::model::request::Operation;
 
 const EVERYBODY: &str = "http://acs.amazonaws.com/groups/global/AllUsers";
@@ -159,19 +158,57 @@ fn check(settings: &Bucket, acl: &Acl) -> Result<(), S3Error> {
         let detail = "the bucket does not allow ACLs: use a policy, or let an admin choose ObjectWriter for its ownership";
         return Err(error(S3ErrorCode::AccessControlListNotSupported, detail));
     }
+    check_block(settings, acl)
+}
+
+fn check_block(settings: &Bucket, acl: &Acl) -> Result<(), S3Error> {
     match acl.is_public() && settings.has_block(bucket::BLOCK_PUBLIC_ACLS) {
         true => Err(blocked("ACLs")),
         false => Ok(()),
     }
 }
 
+/// Rejects a multipart upload with a public ACL if public ACLs were blocked after its creation.
+pub(super) fn check_upload(settings: &Bucket, upload: &ObjectVersion) -> Result<(), S3Error> {
+    let acl = upload.headers.iter().find(|(name, _)| name == ACL);
+    check_block(settings, &stored(settings, acl.map(|(_, acl)| acl)))
+}
+
+/// Checks `permission` as if `x-amz-acl` named the canned ACL that is as public as `acl`.
+/// Otherwise a client could bypass a denial of `public-read` by listing the same grants.
+fn check_as_canned(
+    call: &Call,
+    acl: &Acl,
+    permission: Permission,
+    target: (&Namespace, Option<&Key>),
+    context: &RequestContext,
+) -> Result<(), S3Error> {
+    let names = acl.grants.iter().filter_map(|grant| match grant {
+        (AclRight::Read | AclRight::ReadAcl, Grantee::Everybody) => Some("public-read"),
+        (_, Grantee::Everybody) => Some("public-read-write"),
+        (_, Grantee::KeyHolders) => Some("authenticated-read"),
+        _ => None,
+    });
+    // A canned ACL has already been checked under its own name.
+    if context.values.iter().any(|(key, _)| *key == ConditionKey::Acl) {
+        return Ok(());
+    }
+    for name in names.collect::<BTreeSet<_>>() {
+        let mut context = context.clone();
+        context.values.push((ConditionKey::Acl, name.to_owned()));
+        call.require(permission, target, &context)?;
+    }
+    Ok(())
+}
+
 /// The list that something is to have which is there.
 fn wanted(
     call: &Call,
-    settings: &Bucket,
+    (bucket, key): (&OpenBucket, Option<&Key>),
     owner: Option<AccessKeyId>,
     document: Option<dto::AccessControlPolicy>,
 ) -> Result<Acl, S3Error> {
+    let settings = &*bucket.settings;
     let acl = match (in_headers(settings, owner, &call.head.headers)?, document) {
         (Some(acl), None) => acl,
         (None, Some(document)) => in_document(settings, owner, document)?,
@@ -185,11 +222,13 @@ fn wanted(
         }
     };
     check(settings, &acl)?;
+    let permission = bucket.context.permission.unwrap_or(Permission::PutBucketAcl);
+    check_as_canned(call, &acl, permission, (&bucket.name, key), &bucket.context)?;
     Ok(acl)
 }
 
 /// What a new object keeps of its list, among its headers; none where that lets nobody in.
-pub(super) async fn kept(
+pub(super) fn kept(
     call: &Call,
     bucket: &OpenBucket,
     key: &Key,
@@ -212,29 +251,24 @@ pub(super) async fn kept(
         |grantee: Grantee| grantee != Grantee::BucketOwner && Some(grantee) != owner.map(Grantee::Key);
     if acl.grants.iter().any(|(_, grantee)| is_other(*grantee)) {
         // A policy may let somebody write, and not share.
-        let sharing = Attempt {
-            headers: Some(headers),
-            besides: Some(Permission::PutObjectAcl),
-            ..Attempt::new("PutObject", &bucket.name, Some(key.as_str()))
-        };
-        call.allow(&sharing).await?;
+        let target = (&bucket.name, Some(key));
+        call.require(Permission::PutObjectAcl, target, &bucket.context)?;
+        for permission in [Permission::PutObject, Permission::PutObjectAcl] {
+            check_as_canned(call, &acl, permission, target, &bucket.context)?;
+        }
     }
     Ok((acl != Acl::default()).then(|| (ACL.to_owned(), acl.text())))
 }
 
 /// Adds to a new bucket what its creator says of lists, if he may say that.
-pub(super) async fn begin(
+pub(super) fn begin(
     call: &Call,
     (name, settings): (&Namespace, &mut Bucket),
     ownership: Option<&ObjectOwnership>,
 ) -> Result<(), S3Error> {
-    let besides = |permission| Attempt {
-        besides: Some(permission),
-        ..Attempt::new("CreateBucket", name, None)
-    };
+    let (target, context) = ((name, None), &call.asked().context);
     if ownership.is_some() {
-        call.allow(&besides(Permission::PutBucketOwnershipControls))
-            .await?;
+        call.require(Permission::PutBucketOwnershipControls, target, context)?;
     }
     let ownership = match ownership {
         Some(wanted) => Some(known(wanted)?),
@@ -245,7 +279,10 @@ pub(super) async fn begin(
     settings.documents.extend(ownership);
     let acl = in_headers(settings, None, &call.head.headers)?.unwrap_or_default();
     if acl != Acl::default() {
-        call.allow(&besides(Permission::PutBucketAcl)).await?;
+        call.require(Permission::PutBucketAcl, target, context)?;
+        for permission in [Permission::CreateBucket, Permission::PutBucketAcl] {
+            check_as_canned(call, &acl, permission, target, context)?;
+        }
         if !settings.takes_acls() {
             return Err(not_with_ownership());
         }
@@ -293,7 +330,7 @@ pub(super) async fn set<T: Default>(
     document: Option<dto::AccessControlPolicy>,
 ) -> S3Result<S3Response<T>> {
     let bucket = call.bucket().await?;
-    let acl = wanted(call, &bucket.settings, None, document)?;
+    let acl = wanted(call, (&bucket, None), None, document)?;
     let text = (acl != Acl::default()).then(|| acl.text());
     let documents = BTreeMap::from([(bucket::ACL.to_owned(), text)]);
     call.set_documents(&bucket, documents).await?;
@@ -322,7 +359,7 @@ pub(super) async fn set_of_object(
     let (key, view) = tagged(call, &bucket, &input.key, input.version_id.as_deref()).await?;
     // Whose it is stays.
     let owner = stored(&bucket.settings, view.acl.as_ref()).owner;
-    let acl = wanted(call, &bucket.settings, owner, input.access_control_policy)?;
+    let acl = wanted(call, (&bucket, Some(&key)), owner, input.access_control_policy)?;
     if bucket.settings.takes_acls() {
         let sharing = Operation::ShareObject {
             id: view.id,

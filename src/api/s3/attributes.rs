@@ -1,5 +1,6 @@
 //! What is said of an object to who does not read it: size, checksums and parts.
 
+use axum::http::HeaderMap;
 use s3s::dto::{
     ETag, GetObjectAttributesInput, GetObjectAttributesOutput, GetObjectAttributesParts, ObjectPart,
     StorageClass,
@@ -9,7 +10,7 @@ use s3s::{S3Response, S3Result};
 use crate::api::s3::call::{Call, key, time, version_id};
 use crate::api::s3::checksums;
 use crate::api::s3::permissions::Attempt;
-use crate::api::s3::reading::{present, shown_id};
+use crate::api::s3::reading::{check_conditions, present, shown_id};
 use crate::model::limits;
 use crate::model::object::ObjectVersion;
 
@@ -28,6 +29,7 @@ pub(super) async fn get(
     let found = call.version(&bucket, &key, id.clone()).await?;
     let view = present(&bucket, found, id.is_some())?;
     call.check_found(&reading, (&bucket.name, &key), &view)?;
+    check_conditions(call, &view, &HeaderMap::new())?;
     let wanted = input
         .object_attributes
         .iter()

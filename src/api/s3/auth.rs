@@ -102,7 +102,7 @@ async fn find<T>(
 
 /// The token of a temporary key. It does not matter whether it is signed: the secret follows from it. Some clients send an empty one for none.
 fn token(call: &Call) -> Option<Cow<'_, str>> {
-    let in_form = call.form.get().and_then(|form| form.token.as_deref());
+    let in_form = call.form.get().and_then(|form| form.get(guard::TOKEN_HEADER));
     let token = in_form.or_else(|| header_text(&call.head.headers, guard::TOKEN_HEADER));
     let token = token
         .map(Cow::Borrowed)

@@ -8,10 +8,10 @@ use axum::http::{HeaderMap, HeaderValue, header};
 use bytes::Bytes;
 use futures_util::stream;
 use parking_lot::Mutex;
-use s3s::{S3Error, S3ErrorCode};
+use s3s::S3Error;
 
 use crate::api::body::RequestBody;
-use crate::api::s3::chunked::{ChunkError, Framing, Reframer};
+use crate::api::s3::chunked::{Framing, Reframer};
 use crate::api::s3::errors;
 use crate::context::admissions::Admission;
 use crate::model::limits;
@@ -35,6 +35,25 @@ fn framing_of(headers: &HeaderMap) -> Option<Framing> {
     } else {
         Framing::Unsigned
     })
+}
+
+/// Removes the `aws-chunked` framing from a buffered body. Returns the content and the trailers,
+/// or `None` if the body is not framed. Chunk signatures are not verified.
+pub(super) fn decode_chunks(
+    headers: &HeaderMap,
+    body: &Bytes,
+) -> Result<Option<(Bytes, HeaderMap)>, S3Error> {
+    if body.is_empty() || framing_of(headers).is_none() {
+        return Ok(None);
+    }
+    let (mut reframer, mut content) = (Reframer::new(Framing::Removed), Vec::new());
+    // Small pieces bound the list of chunks, however short each chunk is.
+    for piece in body.chunks(4096) {
+        let mut chunks = Vec::new();
+        reframer.take(body.slice_ref(piece), &mut chunks)?;
+        content.extend(chunks.concat());
+    }
+    Ok(Some((content.into(), reframer.finish()?.unwrap_or_default())))
 }
 
 /// Where the bytes of a body come from.
@@ -125,7 +144,7 @@ impl SharedBody {
                     Err(_) => Source::Client(body),
                 };
                 self.0.lock().source = Some(source);
-                read.map_err(|problem| errors::of_problem(&problem))?
+                read.map_err(|problem| errors::of_body(&problem))?
             }
             Some(Source::Read(bytes)) => {
                 self.0.lock().source = Some(Source::Read(bytes.clone()));
@@ -157,7 +176,7 @@ impl SharedBody {
                 let piece = body.piece("the body").await;
                 (
                     Source::Client(body),
-                    piece.map_err(|problem| errors::of_problem(&problem)),
+                    piece.map_err(|problem| errors::of_body(&problem)),
                 )
             }
             Some(Source::Read(mut bytes)) => {
@@ -228,10 +247,9 @@ impl Reading {
             if let Some(piece) = self.ready.pop_front() {
                 return Ok(Some(piece));
             }
-            let wrong = |wrong: ChunkError| errors::error(S3ErrorCode::InvalidRequest, wrong.to_string());
             let Some(piece) = self.body.next().await? else {
                 if let Some(reframer) = self.reframer.take() {
-                    let trailers = reframer.finish().map_err(wrong)?;
+                    let trailers = reframer.finish()?;
                     self.body.0.lock().trailers = trailers;
                 }
                 return Ok(None);
@@ -240,7 +258,7 @@ impl Reading {
                 return Ok(Some(piece));
             };
             let mut framed = Vec::new();
-            reframer.take(piece, &mut framed).map_err(wrong)?;
+            reframer.take(piece, &mut framed)?;
             self.body.count_kept(reframer.kept_bytes())?;
             self.ready.extend(framed);
         }

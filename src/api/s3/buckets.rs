@@ -29,6 +29,8 @@ use crate::ports::clock::Clock as _;
 const LOCATION: &str = "location";
 /// The region of those who have named none, as S3 has it.
 const LOCATION_DEFAULT: &str = "us-east-1";
+/// Far longer than the name of any region, and short enough for a header.
+const LOCATION_BYTES_MAX: usize = 255;
 
 /// Whose buckets somebody makes.
 pub(super) fn owner_of(principal: Principal) -> String {
@@ -97,6 +99,15 @@ pub(super) async fn create(
     let location = location.and_then(|configuration| configuration.location_constraint);
     let location = location.map(|location| location.as_str().to_owned());
     let location = location.filter(|location| !location.is_empty());
+    // HeadBucket returns the location in a header.
+    let is_valid =
+        |name: &String| name.len() <= LOCATION_BYTES_MAX && name.bytes().all(|byte| byte.is_ascii_graphic());
+    if !location.iter().all(is_valid) {
+        let detail = format!(
+            "the location constraint must have at most {LOCATION_BYTES_MAX} visible ASCII characters"
+        );
+        return Err(error(S3ErrorCode::InvalidLocationConstraint, detail));
+    }
     let named = location
         .as_ref()
         .and_then(|location| location.parse::<RegionId>().ok());
@@ -111,7 +122,7 @@ pub(super) async fn create(
         owner: owner_of(caller.principal),
         documents: documents.collect(),
     };
-    acl::begin(call, (&name, &mut bucket), input.object_ownership.as_ref()).await?;
+    acl::begin(call, (&name, &mut bucket), input.object_ownership.as_ref())?;
     // Of a namespace that has a home it stays.
     let home = region.namespace(&name).home_region.is_none().then_some(home);
     let made = call

@@ -4,6 +4,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::{Duration, UNIX_EPOCH};
 
 use axum::extract::Request as HttpRequest;
+use axum::http::HeaderValue;
 use axum::http::request::Parts;
 use bytes::Bytes;
 use parking_lot::Mutex;
@@ -80,6 +81,20 @@ pub(super) struct OpenBucket {
 }
 
 impl OpenBucket {
+    /// Checks the owner against an `x-amz-expected-bucket-owner` value, if the client sent one.
+    ///
+    /// # Errors
+    /// 403.
+    pub(super) fn check_owner(&self, expected: Option<&HeaderValue>) -> Result<(), S3Error> {
+        if expected.is_some_and(|expected| expected.as_bytes() != self.settings.owner.as_bytes()) {
+            return Err(error(
+                S3ErrorCode::AccessDenied,
+                "the bucket has another owner than expected",
+            ));
+        }
+        Ok(())
+    }
+
     fn request(&self, action: Action) -> Request {
         Request {
             region: self.region,
@@ -156,23 +171,8 @@ impl Call {
 
     async fn open_named(&self, context: RequestContext) -> Result<OpenBucket, S3Error> {
         let bucket = self.open(self.bucket_name()?.clone(), context).await?;
-        self.check_owner(&bucket, "x-amz-expected-bucket-owner")?;
+        bucket.check_owner(self.head.headers.get("x-amz-expected-bucket-owner"))?;
         Ok(bucket)
-    }
-
-    /// Refuses a bucket that is not of whom a header names: who says whose it must be does not want another one of this name.
-    ///
-    /// # Errors
-    /// 403.
-    pub(super) fn check_owner(&self, bucket: &OpenBucket, header: &str) -> Result<(), S3Error> {
-        let expected = self.head.headers.get(header);
-        if expected.is_some_and(|expected| expected.as_bytes() != bucket.settings.owner.as_bytes()) {
-            return Err(error(
-                S3ErrorCode::AccessDenied,
-                "the bucket has another owner than expected",
-            ));
-        }
-        Ok(())
     }
 
     /// A bucket, as its configuration is known here.

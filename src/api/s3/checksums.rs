@@ -3,7 +3,7 @@
 //! An object keeps one by its algorithm, in base64, and under `type` whether it is of the whole object. Where a client gives none, it gets one
 //! all the same, as with S3: CRC64NVME, which costs next to nothing.
 
-use axum::http::{HeaderMap, HeaderValue};
+use axum::http::{HeaderMap, HeaderValue, StatusCode};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use s3s::checksum::ChecksumHasher;
@@ -11,8 +11,10 @@ use s3s::crypto::{Checksum as _, Crc32, Crc32c, Crc64Nvme, Md5, Sha1, Sha256};
 use s3s::dto::{Checksum, ChecksumAlgorithm, CompletedPart};
 use s3s::{S3Error, S3ErrorCode};
 
-use crate::api::s3::errors::error;
+use crate::api::s3::errors::{error, other, payload_hash_mismatch};
+use crate::api::s3::guard::HASH_HEADER;
 use crate::api::s3::headers::header_text;
+use crate::wire::hex;
 
 /// Under what an object keeps what its checksum is of.
 pub(super) const TYPE: &str = "type";
@@ -37,7 +39,7 @@ pub(super) enum Algorithm {
 }
 
 impl Algorithm {
-    const ALL: [Self; 5] = [
+    pub(super) const ALL: [Self; 5] = [
         Self::Crc32,
         Self::Crc32c,
         Self::Crc64Nvme,
@@ -81,7 +83,7 @@ impl Algorithm {
             Self::Sha1 => &part.checksum_sha1,
             Self::Sha256 => &part.checksum_sha256,
         };
-        told.as_deref()
+        told.as_deref().filter(|told| !told.is_empty())
     }
 
     /// The bytes of a checksum.
@@ -110,16 +112,27 @@ impl Algorithm {
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(super) struct Expected {
     md5: Option<[u8; 16]>,
+    /// Value of `x-amz-content-sha256`, in hexadecimal.
+    payload_hash: Option<String>,
     /// The algorithm that it has chosen, with the checksum; none of one that comes behind the body.
     checksum: Option<(Algorithm, Option<String>)>,
 }
 
 impl Expected {
-    /// From the headers of a request.
+    /// Reads `Content-MD5` only, for requests whose checksum headers describe the object and not
+    /// the body.
     ///
     /// # Errors
-    /// 400 for what can be no checksum, and for several.
-    pub(super) fn of(headers: &HeaderMap) -> Result<Self, S3Error> {
+    /// 400 for an invalid digest, and for a checksum algorithm that is not supported.
+    pub(super) fn without_checksum(headers: &HeaderMap) -> Result<Self, S3Error> {
+        for name in headers
+            .keys()
+            .filter_map(|name| name.as_str().strip_prefix(HEADER))
+        {
+            if !["algorithm", "mode", TYPE].contains(&name) {
+                supported(name)?;
+            }
+        }
         let md5 = headers.get("content-md5").map(|value| {
             let bytes = STANDARD.decode(value.as_bytes()).ok();
             let bytes = bytes.and_then(|bytes| bytes.try_into().ok());
@@ -130,6 +143,17 @@ impl Expected {
                 )
             })
         });
+        Ok(Self {
+            md5: md5.transpose()?,
+            ..Self::default()
+        })
+    }
+
+    /// Reads `Content-MD5` and the checksum that a header supplies or announces as a trailer.
+    ///
+    /// # Errors
+    /// 400 for a checksum that is invalid or not supported, and for more than one.
+    pub(super) fn of(headers: &HeaderMap) -> Result<Self, S3Error> {
         let mut given = Vec::new();
         for algorithm in Algorithm::ALL {
             if let Some(value) = headers.get(format!("{HEADER}{}", algorithm.name())) {
@@ -139,21 +163,33 @@ impl Expected {
         let announced = header_text(headers, "x-amz-trailer")
             .into_iter()
             .flat_map(|names| names.split(','));
-        let announced = announced.filter_map(|name| Algorithm::parse(name.trim().strip_prefix(HEADER)?));
-        given.extend(announced.map(|algorithm| (algorithm, None)));
+        for name in announced.filter(|name| !name.trim().is_empty()) {
+            let name = name.trim().to_ascii_lowercase();
+            given.push((supported(name.strip_prefix(HEADER).unwrap_or(&name))?, None));
+        }
         if given.len() > 1 {
             let detail = "expecting a single x-amz-checksum- header: multiple checksum types are not allowed";
             return Err(error(S3ErrorCode::InvalidRequest, detail));
         }
         Ok(Self {
-            md5: md5.transpose()?,
             checksum: given.pop(),
+            ..Self::without_checksum(headers)?
         })
     }
 
-    /// Whether it says anything.
-    pub(super) fn is_empty(&self) -> bool {
-        *self == Self::default()
+    /// Also verifies `x-amz-content-sha256`, if that header holds a hash.
+    pub(super) fn with_payload_hash(self, headers: &HeaderMap) -> Self {
+        let hash = header_text(headers, HASH_HEADER).filter(|hash| hash.len() == 64);
+        Self {
+            payload_hash: hash.map(str::to_ascii_lowercase),
+            ..self
+        }
+    }
+
+    /// Returns the algorithms that [`Self::check`] needs, in addition to MD5.
+    pub(super) fn algorithms(&self) -> impl Iterator<Item = Algorithm> {
+        let for_payload = self.payload_hash.as_ref().map(|_| Algorithm::Sha256);
+        self.algorithm().into_iter().chain(for_payload)
     }
 
     pub(super) fn algorithm(&self) -> Option<Algorithm> {
@@ -165,6 +201,19 @@ impl Expected {
     /// # Errors
     /// 400 where something else has arrived than was sent.
     pub(super) fn check(&self, sums: &mut Summed, trailers: Option<&HeaderMap>) -> Result<(), S3Error> {
+        if let Some(expected) = &self.payload_hash {
+            let computed = sums.checksums.checksum_sha256.as_ref();
+            let computed = computed.and_then(|sum| STANDARD.decode(sum).ok());
+            if computed.is_none_or(|computed| hex::encode(&computed) != *expected) {
+                return Err(payload_hash_mismatch());
+            }
+        }
+        let received = trailers.into_iter().flatten();
+        let received = received.filter(|(name, _)| name.as_str().starts_with(HEADER));
+        if received.count() > usize::from(matches!(self.checksum, Some((_, None)))) {
+            let detail = "the body has a checksum trailer that x-amz-trailer does not announce";
+            return Err(other("MalformedTrailerError", StatusCode::BAD_REQUEST, detail));
+        }
         if self.md5.is_some_and(|md5| md5 != sums.md5) {
             let detail = "the Content-MD5 you specified did not match what we received";
             return Err(error(S3ErrorCode::BadDigest, detail));
@@ -192,6 +241,28 @@ impl Expected {
         let detail = format!("the {name} you specified did not match the calculated checksum");
         Err(error(S3ErrorCode::BadDigest, detail))
     }
+}
+
+/// Parses the name of an algorithm. A checksum that cannot be verified must not be ignored.
+fn supported(name: &str) -> Result<Algorithm, S3Error> {
+    Algorithm::parse(name).ok_or_else(|| {
+        let detail = format!(
+            "the checksum algorithm {name} is not supported: use CRC32, CRC32C, CRC64NVME, SHA1 or SHA256"
+        );
+        error(S3ErrorCode::InvalidRequest, detail)
+    })
+}
+
+/// Rejects content whose length differs from `x-amz-decoded-content-length` or, without that
+/// header, from `length`.
+pub(super) fn check_length(headers: &HeaderMap, length: Option<i64>, received: u64) -> Result<(), S3Error> {
+    let decoded = header_text(headers, "x-amz-decoded-content-length");
+    let length = decoded.and_then(|length| length.parse().ok()).or(length);
+    if length.is_some_and(|length| u64::try_from(length) != Ok(received)) {
+        let detail = "you did not provide the number of bytes specified by the Content-Length HTTP header";
+        return Err(error(S3ErrorCode::IncompleteBody, detail));
+    }
+    Ok(())
 }
 
 /// The text of a checksum, which has the right length.
@@ -302,12 +373,9 @@ pub(super) fn shown(checksums: &[(String, String)]) -> Checksum {
     shown
 }
 
-/// The same as headers.
+/// Adds the stored checksums and their type to the headers of a response.
 pub(super) fn add_headers(checksums: &[(String, String)], headers: &mut HeaderMap) {
-    let Some((algorithm, sum, of)) = stored(checksums) else {
-        return;
-    };
-    for (name, value) in [(algorithm.name(), sum), (TYPE, of)] {
+    for (name, value) in checksums.iter().filter(|(name, _)| name != PARTS) {
         let name = format!("{HEADER}{name}").parse::<axum::http::HeaderName>();
         if let (Ok(name), Ok(value)) = (name, HeaderValue::from_str(value)) {
             headers.insert(name, value);
@@ -334,7 +402,7 @@ mod tests {
             trailers.insert("x-amz-checksum-crc32", trailer.parse().unwrap());
         }
         let checked = expected(headers).and_then(|expected| {
-            let mut sums = Sums::new(expected.algorithm());
+            let mut sums = Sums::new(expected.algorithms());
             sums.update(b"hel");
             sums.update(b"lo");
             expected.check(&mut sums.finish(), Some(&trailers))

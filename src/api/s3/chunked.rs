@@ -9,6 +9,7 @@
 
 use axum::http::{HeaderMap, HeaderName, HeaderValue};
 use bytes::Bytes;
+use s3s::{S3Error, S3ErrorCode};
 
 use crate::model::limits;
 
@@ -29,6 +30,18 @@ pub(super) enum ChunkError {
         max = limits::SIGNED_CHUNK_BYTES_MAX
     )]
     TooLarge,
+    #[error("the aws-chunked body ended before its final chunk: send the request again")]
+    Truncated,
+}
+
+impl From<ChunkError> for S3Error {
+    fn from(cause: ChunkError) -> Self {
+        let code = match cause {
+            ChunkError::Malformed | ChunkError::TooLarge => S3ErrorCode::InvalidRequest,
+            ChunkError::Truncated => S3ErrorCode::IncompleteBody,
+        };
+        Self::with_message(code, cause.to_string())
+    }
 }
 
 /// What becomes of the framing.
@@ -175,11 +188,11 @@ impl Reframer {
     /// # Errors
     /// [`ChunkError`] where that chunk has not come.
     pub(super) fn finish(self) -> Result<Option<HeaderMap>, ChunkError> {
+        if self.place != Place::Trailers {
+            return Err(ChunkError::Truncated);
+        }
         if self.framing != Framing::Removed {
             return Ok(None);
-        }
-        if self.place != Place::Trailers {
-            return Err(ChunkError::Malformed);
         }
         let text = String::from_utf8(self.trailers).map_err(|_| ChunkError::Malformed)?;
         let lines = text.lines().filter(|line| !line.is_empty());
@@ -270,7 +283,7 @@ mod tests {
             reframer.finish()
         };
         assert_eq!(finished(body).unwrap().unwrap()["x-amz-checksum-crc32"], "AA==");
-        assert_eq!(finished("5\r\nhello\r\n"), Err(ChunkError::Malformed));
+        assert_eq!(finished("5\r\nhello\r\n"), Err(ChunkError::Truncated));
     }
 
     #[test]

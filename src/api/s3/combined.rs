@@ -51,7 +51,8 @@ pub(super) fn checksum(algorithm: Algorithm, of: &str, parts: &[Arc<ObjectVersio
     Some(STANDARD.encode(&whole.to_be_bytes()[8 - bytes..]))
 }
 
-fn sum_of(algorithm: Algorithm, bytes: &[u8]) -> String {
+/// Returns the checksum of `bytes` in base64.
+pub(super) fn sum_of(algorithm: Algorithm, bytes: &[u8]) -> String {
     match algorithm {
         Algorithm::Crc32 => STANDARD.encode(Crc32::checksum(bytes)),
         Algorithm::Crc32c => STANDARD.encode(Crc32c::checksum(bytes)),

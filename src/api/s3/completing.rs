@@ -9,13 +9,15 @@ use axum::http::header;
 use s3s::dto::{Checksum, CompleteMultipartUploadInput, CompleteMultipartUploadOutput, CompletedPart, ETag};
 use s3s::{S3Error, S3ErrorCode, S3Response, S3Result};
 
+use crate::api::access::Encrypted;
 use crate::api::s3::call::{Call, OpenBucket, key};
-use crate::api::s3::checksums::{self, COMPOSITE, kept};
+use crate::api::s3::checksums::{self, Algorithm, COMPOSITE, kept};
+use crate::api::s3::conditions::Conditions;
 use crate::api::s3::errors::{error, of_region};
 use crate::api::s3::headers::header_text;
 use crate::api::s3::multipart::{Begun, all_parts, bucket_of, row, rows, write_parts};
 use crate::api::s3::objects::{Written, write_version};
-use crate::api::s3::{combined, conditions};
+use crate::api::s3::{acl, combined};
 use crate::context::errors::RegionError;
 use crate::context::views::{ObjectView, UploadPartView};
 use crate::model::ids::{Key, SubKey};
@@ -76,21 +78,42 @@ fn chosen(
 
 /// Whether a part is what the client says of it.
 fn is_meant(named: &CompletedPart, part: &ObjectVersion) -> bool {
-    let sum = checksums::stored(&part.checksums);
+    let has_checksum = |algorithm: Algorithm| {
+        let mut stored = part.checksums.iter();
+        let listed = algorithm.told_of(named);
+        listed.is_none_or(|listed| stored.any(|(name, sum)| name == algorithm.name() && sum == listed))
+    };
     named.e_tag.as_ref().is_none_or(|tag| tag.value() == part.etag)
-        && sum.is_none_or(|(algorithm, sum, _)| algorithm.told_of(named).is_none_or(|told| told == sum))
+        && Algorithm::ALL.into_iter().all(has_checksum)
 }
 
-/// The checksum that the client expects of the whole.
-fn expected(input: &CompleteMultipartUploadInput) -> Option<&String> {
-    let given = [
-        &input.checksum_crc32,
-        &input.checksum_crc32c,
-        &input.checksum_crc64nvme,
-        &input.checksum_sha1,
-        &input.checksum_sha256,
-    ];
-    given.into_iter().flatten().next()
+/// Compares the checksums and the checksum type in the request with those of the finished object.
+/// A composite checksum may be sent with or without its `-N` suffix.
+fn check_checksums(
+    input: &CompleteMultipartUploadInput,
+    computed: &[(String, String)],
+) -> Result<(), S3Error> {
+    let checksum_type = input.checksum_type.as_ref().map(|of| of.as_str().to_owned());
+    for (name, supplied) in [
+        (Algorithm::Crc32.name(), &input.checksum_crc32),
+        (Algorithm::Crc32c.name(), &input.checksum_crc32c),
+        (Algorithm::Crc64Nvme.name(), &input.checksum_crc64nvme),
+        (Algorithm::Sha1.name(), &input.checksum_sha1),
+        (Algorithm::Sha256.name(), &input.checksum_sha256),
+        (checksums::TYPE, &checksum_type),
+    ] {
+        let Some(supplied) = supplied else { continue };
+        let is_match =
+            |value: &String| value == supplied || value.split('-').next() == Some(supplied.as_str());
+        if !computed
+            .iter()
+            .any(|(known, value)| known == name && is_match(value))
+        {
+            let detail = format!("x-amz-checksum-{name} does not match the uploaded parts");
+            return Err(error(S3ErrorCode::BadDigest, detail));
+        }
+    }
+    Ok(())
 }
 
 /// What the object will be, but for its bytes. It must be what the client expects.
@@ -123,11 +146,7 @@ fn whole(
         Some(sums)
     });
     let sum = sum.unwrap_or_default();
-    let found = checksums::stored(&sum).map(|(_, sum, _)| sum);
-    if expected(input).is_some_and(|expected| Some(expected.as_str()) != found) {
-        let detail = "the checksum you specified did not match that of the parts together";
-        return Err(error(S3ErrorCode::BadDigest, detail));
-    }
+    check_checksums(input, &sum)?;
     let etags = chosen.iter().map(|part| part.etag.as_str());
     Ok(ObjectVersion {
         size,
@@ -144,7 +163,6 @@ pub(super) async fn complete(
 ) -> S3Result<S3Response<CompleteMultipartUploadOutput>> {
     let id = input.upload_id.clone();
     let (mut bucket, key) = (bucket_of(call, &id).await?, key(&input.key)?);
-    let condition = conditions::of_write(input.if_match.take(), input.if_none_match.take())?;
     let named = input.multipart_upload.take().and_then(|upload| upload.parts);
     let named = named.filter(|named| !named.is_empty());
     let named =
@@ -158,6 +176,12 @@ pub(super) async fn complete(
         }
         found => found?,
     };
+    call.check_upload(&bucket, &key, &begun.1)?;
+    acl::check_upload(&bucket.settings, &begun.1)?;
+    let conditions = Conditions::of_target(call, &call.head.headers);
+    let condition = conditions
+        .for_write(call, (&call.bucket().await?, &key), None)
+        .await?;
     let chosen = chosen(&named, &parts, &begun.1)?;
     let mut version = whole(&begun.1, &chosen, &input)?;
     let joined = call.api.objects.join(&bucket.name, &key, &chosen).await;
@@ -279,7 +303,9 @@ fn completed(
     sums: Checksum,
 ) -> S3Response<CompleteMultipartUploadOutput> {
     let host = header_text(&call.head.headers, header::HOST);
-    let location = format!("http://{}{}", host.unwrap_or_default(), call.head.uri.path());
+    let is_encrypted = call.head.extensions.get::<Encrypted>().is_some();
+    let scheme = if is_encrypted { "https" } else { "http" };
+    let location = format!("{scheme}://{}{}", host.unwrap_or_default(), call.head.uri.path());
     S3Response::new(CompleteMultipartUploadOutput {
         bucket: Some(input.bucket),
         key: Some(input.key),
@@ -319,6 +345,7 @@ async fn repeated(
     let Some(current) = current.filter(is_its_own) else {
         return Ok(None);
     };
+    check_checksums(&input, &current.version.checksums)?;
     // Whoever has completed it in another region may have heard of no success, and this one may lack its bytes.
     let parts = [Arc::clone(&current.version)];
     let (objects, timeout) = (&call.api.objects, call.api.settings.write_timeout);

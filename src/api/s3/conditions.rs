@@ -1,95 +1,191 @@
-//! Conditions of requests: whether what is read is what a client wants, and what must hold for a write (RFC 9110, 13).
+//! Conditional and range requests (RFC 9110, sections 13 and 14).
+//!
+//! These headers are parsed here and not by s3s, which accepts only one entity tag, one date format
+//! and one range. `rewriting` withholds the values that s3s would reject.
 
 use axum::http::{HeaderMap, header};
 use s3s::S3Error;
-use s3s::dto::{ETagCondition, Timestamp, TimestampFormat};
+use s3s::dto::{Range, Timestamp};
 
-use crate::api::s3::call::time;
-use crate::api::s3::errors::not_implemented;
-use crate::api::s3::headers::{header_text, with_two_digits};
+use crate::api::s3::call::{Call, OpenBucket, no_such_key, precondition_failed, time};
+use crate::api::s3::copy;
+use crate::api::s3::headers::{header_text, parse_date};
 use crate::context::views::ObjectView;
-use crate::model::hlc::WallTime;
+use crate::model::ids::{Key, SubKey};
 use crate::model::request::Precondition;
 
-/// What must hold of a version for it to be read.
-#[derive(Default)]
+/// The preconditions of a request. A date is dropped if the request also has the corresponding
+/// entity tag header, or if it is not a valid HTTP date.
 pub(super) struct Conditions {
-    pub(super) if_match: Option<ETagCondition>,
-    pub(super) if_none_match: Option<ETagCondition>,
-    pub(super) if_modified_since: Option<Timestamp>,
-    pub(super) if_unmodified_since: Option<Timestamp>,
+    if_match: Precondition,
+    if_none_match: Precondition,
+    if_modified_since: Option<Timestamp>,
+    if_unmodified_since: Option<Timestamp>,
 }
 
-/// Why a version is not read.
+/// The reason why a precondition does not hold.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Unmet {
-    /// It is another one than the client wants.
+    /// `If-Match` or `If-Unmodified-Since` is false.
     Failed,
-    /// The client has it.
+    /// `If-None-Match` or `If-Modified-Since` is false.
     NotModified,
 }
 
 impl Conditions {
-    /// Of a version with this entity tag.
+    /// Parses the conditions on the target of a request.
+    pub(super) fn of_target(call: &Call, headers: &HeaderMap) -> Self {
+        Self::parse(call, headers, "")
+    }
+
+    /// Parses the conditions on the source of a copy.
+    pub(super) fn of_copy_source(call: &Call) -> Self {
+        Self::parse(call, &call.head.headers, "x-amz-copy-source-")
+    }
+
+    fn parse(call: &Call, headers: &HeaderMap, prefix: &str) -> Self {
+        let value = |name: &str| {
+            let value = match prefix {
+                "" => headers.get(name),
+                _ => headers.get(format!("{prefix}{name}")),
+            };
+            let value = value.filter(|value| !value.is_empty())?;
+            Some(String::from_utf8_lossy(value.as_bytes()))
+        };
+        let date = |name: &str| parse_date(&value(name)?, copy::now(call));
+        let if_match = value("if-match").map_or(Precondition::None, |list| if_match(&list));
+        let if_none_match = value("if-none-match").map_or(Precondition::None, |list| if_none_match(&list));
+        Self {
+            if_modified_since: date("if-modified-since").filter(|_| if_none_match == Precondition::None),
+            if_unmodified_since: date("if-unmodified-since").filter(|_| if_match == Precondition::None),
+            if_match,
+            if_none_match,
+        }
+    }
+
+    /// Evaluates the conditions in the order of RFC 9110, section 13.2.2.
     ///
     /// # Errors
-    /// [`Unmet`].
-    pub(super) fn check(&self, etag: &str, written: WallTime) -> Result<(), Unmet> {
-        let is_same = |condition: &ETagCondition| match condition {
-            ETagCondition::Any => true,
-            ETagCondition::ETag(wanted) => wanted.value() == etag,
-        };
-        let written = time(written);
-        // A tag says more than a time, which counts only without one.
-        let is_wanted = match (&self.if_match, &self.if_unmodified_since) {
-            (Some(condition), _) => is_same(condition),
-            (None, Some(since)) => written <= *since,
-            (None, None) => true,
-        };
-        if !is_wanted {
+    /// Returns the kind of the first condition that is false.
+    pub(super) fn check(&self, view: &ObjectView) -> Result<(), Unmet> {
+        let (etag, modified) = (Some(view.version.etag.as_str()), time(view.written.hlc.wall()));
+        let is_too_new = matches!(&self.if_unmodified_since, Some(since) if modified > *since);
+        if !self.if_match.holds(etag) || is_too_new {
             return Err(Unmet::Failed);
         }
-        let is_known = match (&self.if_none_match, &self.if_modified_since) {
-            (Some(condition), _) => is_same(condition),
-            (None, Some(since)) => written <= *since,
-            (None, None) => false,
-        };
-        match is_known {
-            true => Err(Unmet::NotModified),
-            false => Ok(()),
+        let is_too_old = matches!(&self.if_modified_since, Some(since) if modified <= *since);
+        if !self.if_none_match.holds(etag) || is_too_old {
+            return Err(Unmet::NotModified);
+        }
+        Ok(())
+    }
+
+    /// Returns the single precondition under which the store applies a write to the version `id`,
+    /// or to the current version.
+    ///
+    /// The store compares only entity tags. Other conditions are evaluated here, and the write is
+    /// then made conditional on the entity tag that was found (decision record 0052).
+    ///
+    /// # Errors
+    /// 412 if a condition is false, and 404 if `If-Match` names an object that does not exist.
+    pub(super) async fn for_write(
+        mut self,
+        call: &Call,
+        (bucket, key): (&OpenBucket, &Key),
+        id: Option<SubKey>,
+    ) -> Result<Precondition, S3Error> {
+        // It applies only to GET and HEAD.
+        self.if_modified_since = None;
+        // Some clients quote the wildcard. Reading it as an entity tag would overwrite the object.
+        if matches!(&self.if_none_match, Precondition::DiffersFrom(tags) if tags == &["*"]) {
+            self.if_none_match = Precondition::Absent;
+        }
+        match (&self.if_match, &self.if_none_match) {
+            (Precondition::Matches(tags), excluded) => {
+                let tags = tags.iter().filter(|tag| excluded.holds(Some(tag.as_str())));
+                return Ok(Precondition::Matches(tags.cloned().collect()));
+            }
+            (Precondition::None, only) | (only, Precondition::None) if self.if_unmodified_since.is_none() => {
+                return Ok(only.clone());
+            }
+            _ => {}
+        }
+        let found = call.version(bucket, key, id).await?;
+        match found.filter(|found| !found.version.is_delete_marker) {
+            Some(found) => {
+                self.check(&found).map_err(|_| precondition_failed())?;
+                Ok(Precondition::Matches(vec![found.version.etag.clone()]))
+            }
+            None if self.if_match == Precondition::None => Ok(Precondition::Absent),
+            None => Err(no_such_key()),
         }
     }
 }
 
-/// Whether a client may go on with a download that it has begun (RFC 9110, 13.1.5). If not, it gets all of it.
-pub(super) fn goes_on(headers: &HeaderMap, etag: &str, written: WallTime) -> bool {
-    let is_same = |wanted: &str| {
-        let date = Timestamp::parse(TimestampFormat::HttpDate, &with_two_digits(wanted));
-        wanted.trim_matches('"') == etag || date.is_ok_and(|date| date == time(written))
-    };
-    header_text(headers, header::IF_RANGE).is_none_or(is_same)
+/// Splits a list of entity tags into pairs of a weakness flag and the opaque tag. Like S3, this
+/// accepts tags without quotes. A malformed member matches no object.
+fn entity_tags(list: &str) -> impl Iterator<Item = (bool, String)> {
+    let mut is_quoted = false;
+    let members = list.split(move |character| {
+        is_quoted ^= character == '"';
+        character == ',' && !is_quoted
+    });
+    members.map(str::trim).map(|member| {
+        let weak = member.strip_prefix("W/");
+        (
+            weak.is_some(),
+            weak.unwrap_or(member).trim_matches('"').to_owned(),
+        )
+    })
 }
 
-/// What must hold for a write to be made.
-///
-/// # Errors
-/// 501 for two conditions at once.
-pub(super) fn of_write(
-    if_match: Option<ETagCondition>,
-    if_none_match: Option<ETagCondition>,
-) -> Result<Precondition, S3Error> {
-    Ok(match (if_match, if_none_match) {
-        (None, None) => Precondition::None,
-        (Some(ETagCondition::Any), None) => Precondition::Exists,
-        (Some(ETagCondition::ETag(tag)), None) => Precondition::Matches(vec![tag.into_value()]),
-        (None, Some(ETagCondition::Any)) => Precondition::Absent,
-        (None, Some(ETagCondition::ETag(tag))) => Precondition::DiffersFrom(vec![tag.into_value()]),
-        (Some(_), Some(_)) => {
-            return Err(not_implemented(
-                "If-Match and If-None-Match cannot be used together",
-            ));
-        }
-    })
+/// Parses `If-Match`, which uses strong comparison.
+fn if_match(list: &str) -> Precondition {
+    if list == "*" {
+        return Precondition::Exists;
+    }
+    let strong = entity_tags(list).filter(|(is_weak, _)| !is_weak);
+    Precondition::Matches(strong.map(|(_, tag)| tag).collect())
+}
+
+/// Parses `If-None-Match`, which uses weak comparison.
+fn if_none_match(list: &str) -> Precondition {
+    match list {
+        // The header may have been sent twice.
+        _ if list.split(',').all(|member| member.trim() == "*") => Precondition::Absent,
+        _ => Precondition::DiffersFrom(entity_tags(list).map(|(_, tag)| tag).collect()),
+    }
+}
+
+/// Returns the requested range, or `None` if the whole object is sent: `Range` is missing, invalid
+/// or lists several ranges, or `If-Range` does not match.
+pub(super) fn range(call: &Call, view: &ObjectView) -> Option<Range> {
+    let headers = &call.head.headers;
+    let range = parse_range(header_text(headers, header::RANGE)?)?;
+    let Some(validator) = headers.get(header::IF_RANGE) else {
+        return Some(range);
+    };
+    let validator = validator.to_str().ok()?;
+    let is_current = validator.trim_matches('"') == view.version.etag
+        || parse_date(validator, copy::now(call)) == Some(time(view.written.hlc.wall()));
+    is_current.then_some(range)
+}
+
+fn parse_range(text: &str) -> Option<Range> {
+    let (_, range) = text
+        .split_once('=')
+        .filter(|(unit, _)| unit.eq_ignore_ascii_case("bytes"))?;
+    let position = |digits: &str| {
+        let is_number = !digits.is_empty() && digits.bytes().all(|byte| byte.is_ascii_digit());
+        is_number.then(|| digits.parse().unwrap_or(u64::MAX))
+    };
+    let (first, last) = match range.trim().split_once('-')? {
+        ("", length) => return position(length).map(|length| Range::Suffix { length }),
+        (first, "") => (position(first)?, None),
+        (first, last) => (position(first)?, Some(position(last)?)),
+    };
+    last.is_none_or(|last| first <= last)
+        .then_some(Range::Int { first, last })
 }
 
 /// What must hold of an object for it to be deleted.
@@ -105,80 +201,5 @@ impl DeleteConditions {
         let is_as_large = |size: i64| u64::try_from(size) == Ok(found.version.size);
         let modified = time(found.written.hlc.wall());
         self.size.is_none_or(is_as_large) && self.modified.as_ref().is_none_or(|wanted| *wanted == modified)
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_tag_says_more_than_a_time() {
-        let at = |seconds: u64| Some(time(WallTime::from_millis(seconds * 1000)));
-        let tag = |tag: &str| Some(tag.parse::<ETagCondition>().unwrap());
-        let written = WallTime::from_millis(5_900);
-        for (conditions, expected) in [
-            (Conditions::default(), Ok(())),
-            (
-                Conditions {
-                    if_match: tag("\"a\""),
-                    if_unmodified_since: at(1),
-                    ..Conditions::default()
-                },
-                Ok(()),
-            ),
-            (
-                Conditions {
-                    if_match: tag("\"b\""),
-                    ..Conditions::default()
-                },
-                Err(Unmet::Failed),
-            ),
-            (
-                Conditions {
-                    if_unmodified_since: at(4),
-                    ..Conditions::default()
-                },
-                Err(Unmet::Failed),
-            ),
-            (
-                Conditions {
-                    if_unmodified_since: at(5),
-                    ..Conditions::default()
-                },
-                Ok(()),
-            ),
-            (
-                Conditions {
-                    if_none_match: tag("\"b\""),
-                    if_modified_since: at(9),
-                    ..Conditions::default()
-                },
-                Ok(()),
-            ),
-            (
-                Conditions {
-                    if_none_match: tag("*"),
-                    ..Conditions::default()
-                },
-                Err(Unmet::NotModified),
-            ),
-            (
-                Conditions {
-                    if_modified_since: at(5),
-                    ..Conditions::default()
-                },
-                Err(Unmet::NotModified),
-            ),
-            (
-                Conditions {
-                    if_modified_since: at(4),
-                    ..Conditions::default()
-                },
-                Ok(()),
-            ),
-        ] {
-            assert_eq!(conditions.check("a", written), expected);
-        }
     }
 }

@@ -1,14 +1,15 @@
 //! Copies of objects. What is copied onto itself keeps its bytes; all else goes through this node, and the nodes of its new place find most
 //! chunks on their disks already.
 //!
-//! A copy has the entity tag and the checksum of its source, since it has the same bytes; a checksum of another kind if the client wants one.
+//! As in S3, a copy is a single-part object. Its entity tag and checksum are recomputed if the
+//! source was a multipart upload or if the client requests another checksum algorithm.
 
 use std::ops::Range;
 use std::sync::Arc;
 
 use axum::http::HeaderMap;
 use s3s::dto::{
-    CopyObjectInput, CopyObjectOutput, CopyObjectResult, CopySource, ETag, ETagCondition, MetadataDirective,
+    CopyObjectInput, CopyObjectOutput, CopyObjectResult, CopySource, ETag, MetadataDirective,
     TaggingDirective,
 };
 use s3s::{S3Error, S3ErrorCode, S3Request, S3Response, S3Result};
@@ -17,16 +18,15 @@ use crate::api::s3::call::{Call, OpenBucket, key, precondition_failed, time, ver
 use crate::api::s3::checksums::{Algorithm, Sums};
 use crate::api::s3::conditions::Conditions;
 use crate::api::s3::errors::{error, not_implemented, of_name, of_region};
-use crate::api::s3::headers::{copy_source, header_text, kept_headers, kept_metadata};
+use crate::api::s3::headers::{REDIRECT, copy_source, header_text, kept_headers, kept_metadata};
 use crate::api::s3::objects::write_version;
 use crate::api::s3::permissions::Attempt;
-use crate::api::s3::{acl, checksums, conditions, reading, tags};
+use crate::api::s3::{acl, checksums, reading, tags};
 use crate::context::views::ObjectView;
 use crate::model::hlc::WallTime;
 use crate::model::ids::Key;
 use crate::model::limits;
 use crate::model::object::{ObjectBytes, ObjectVersion};
-use crate::model::request::Precondition;
 use crate::objects::{StoreFailure, Stored};
 use crate::ports::clock::Clock as _;
 
@@ -55,7 +55,8 @@ impl Source {
 ///
 /// # Errors
 /// 403, 404, and 412 where it is not what the client wants.
-pub(super) async fn source(call: &Call, headers: &HeaderMap, wanted: &Conditions) -> Result<Source, S3Error> {
+pub(super) async fn source(call: &Call) -> Result<Source, S3Error> {
+    let headers = &call.head.headers;
     let Some(CopySource::Bucket {
         bucket,
         key: name,
@@ -74,11 +75,15 @@ pub(super) async fn source(call: &Call, headers: &HeaderMap, wanted: &Conditions
     };
     let context = call.allow(&attempt).await?;
     let bucket = call.open(bucket, context).await?;
-    call.check_owner(&bucket, "x-amz-source-expected-bucket-owner")?;
+    bucket.check_owner(headers.get("x-amz-source-expected-bucket-owner"))?;
     let (key, id) = (key(&name)?, version_id(id.as_deref())?);
     let found = call.version(&bucket, &key, id.clone()).await?;
+    if id.is_some() && found.as_ref().is_some_and(|found| found.version.is_delete_marker) {
+        let detail = "the source of a copy is a delete marker: name another version";
+        return Err(error(S3ErrorCode::InvalidRequest, detail));
+    }
     let view = reading::present(&bucket, found, id.is_some())?;
-    let checked = wanted.check(&view.version.etag, view.written.hlc.wall());
+    let checked = Conditions::of_copy_source(call).check(&view);
     // Also where the client has it: a copy is no answer to that.
     checked.map_err(|_| precondition_failed())?;
     Ok(Source {
@@ -121,6 +126,8 @@ struct Changes {
     description: Option<Description>,
     tags: Option<Vec<(String, String)>>,
     algorithm: Option<Algorithm>,
+    /// The website redirect. It comes from the request, whatever the metadata directive is.
+    redirect: Option<String>,
     /// There is one storage class, and yet who names it wants the copy to be written.
     names_class: bool,
 }
@@ -152,21 +159,32 @@ impl Changes {
             description,
             tags,
             algorithm: Algorithm::chosen(input.checksum_algorithm.as_ref())?,
+            redirect: header_text(headers, REDIRECT)
+                .filter(|to| !to.is_empty())
+                .map(str::to_owned),
             names_class: input.storage_class.is_some(),
         })
     }
 
     fn are_none(&self) -> bool {
-        self.description.is_none() && self.tags.is_none() && self.algorithm.is_none() && !self.names_class
+        self.description.is_none()
+            && self.tags.is_none()
+            && self.algorithm.is_none()
+            && self.redirect.is_none()
+            && !self.names_class
     }
 
     /// The copy, without its bytes.
     fn applied_to(self, source: &ObjectView) -> ObjectVersion {
         let version = &source.version;
-        let Description { headers, metadata } = self.description.unwrap_or_else(|| Description {
-            // Without its list: who may use the source may not use the copy for that.
-            headers: version.shown_headers().cloned().collect(),
-            metadata: version.metadata.clone(),
+        let Description { headers, metadata } = self.description.unwrap_or_else(|| {
+            // The source's ACL is not among these headers.
+            let copied = version.shown_headers().filter(|(name, _)| name != REDIRECT);
+            let redirect = self.redirect.map(|location| (REDIRECT.to_owned(), location));
+            Description {
+                headers: copied.cloned().chain(redirect).collect(),
+                metadata: version.metadata.clone(),
+            }
         });
         ObjectVersion {
             is_delete_marker: false,
@@ -182,24 +200,27 @@ impl Changes {
     }
 }
 
-/// Refuses tags that whoever copies may not give the copy. Those of the source, where they come along, he must also be allowed to read.
-async fn check_tags(
+/// Authorizes writing the copy with the tags that it will have. Copying the source's tags also
+/// requires permission to read them.
+async fn open_destination(
     call: &Call,
     source: &Source,
-    changed: Option<&[(String, String)]>,
-    copy: (&OpenBucket, &Key),
-) -> Result<(), S3Error> {
-    if changed.is_none() && !source.view.tags.is_empty() {
-        let reading = Attempt {
-            version: source.is_by_id.then(|| source.view.id.as_str()),
-            ..Attempt::new("GetObjectTagging", &source.bucket.name, Some(source.key.as_str()))
-        };
-        call.allow(&reading).await?;
+    changes: &Changes,
+    key: &Key,
+) -> Result<OpenBucket, S3Error> {
+    if changes.tags.is_none() && !source.view.tags.is_empty() {
+        tags::check_readable(call, (&source.bucket, &source.key), &source.view, source.is_by_id)?;
     }
-    tags::check_new(call, copy, changed.unwrap_or(&source.view.tags)).await
+    let attempt = Attempt {
+        tags: changes.tags.as_deref().unwrap_or(&source.view.tags),
+        ..Attempt::new("CopyObject", call.bucket_name()?, Some(key.as_str()))
+    };
+    let bucket = call.bucket_for(&attempt).await?;
+    tags::check_new(call, (&bucket, key), attempt.tags)?;
+    Ok(bucket)
 }
 
-/// Puts the bytes of the source to the place of its copy, which gets another checksum where one is wanted.
+/// Stores the source's bytes under the key of the copy, and updates the copy's digests if needed.
 async fn store(
     call: &Call,
     source: &Source,
@@ -208,7 +229,12 @@ async fn store(
     wanted: Option<Algorithm>,
 ) -> Result<Stored, S3Error> {
     let known = checksums::stored(&copy.checksums).map(|(known, ..)| known);
-    let wanted = wanted.filter(|wanted| Some(*wanted) != known);
+    // An object above the size limit can only be copied onto itself, and then keeps its parts.
+    let merges_parts = !copy.part_sizes.is_empty() && copy.size <= limits::OBJECT_UPLOAD_BYTES_MAX;
+    let wanted = match merges_parts {
+        true => wanted.or(known).or(Some(Algorithm::Crc64Nvme)),
+        false => wanted.filter(|wanted| Some(*wanted) != known),
+    };
     if wanted.is_none() && source.is_at(bucket, key) {
         let parts = [Arc::clone(&source.view.version)];
         let joined = call.api.objects.join(&bucket.name, key, &parts).await;
@@ -226,7 +252,9 @@ async fn store(
     };
     let stored = store_range(call, source, (bucket, key), 0..copy.size, add_up).await?;
     if let Some(algorithm) = wanted {
-        copy.checksums = sums.finish().kept(algorithm);
+        let mut summed = sums.finish();
+        (copy.etag, copy.checksums) = (summed.etag(), summed.kept(algorithm));
+        copy.part_sizes.clear();
     }
     Ok(stored)
 }
@@ -236,22 +264,16 @@ pub(super) async fn copy(
     request: S3Request<CopyObjectInput>,
 ) -> S3Result<S3Response<CopyObjectOutput>> {
     let input = &request.input;
-    let (bucket, key) = (call.bucket().await?, key(&input.key)?);
-    let wanted = Conditions {
-        if_match: input.copy_source_if_match.clone(),
-        if_none_match: input.copy_source_if_none_match.clone(),
-        if_modified_since: input.copy_source_if_modified_since.clone(),
-        if_unmodified_since: input.copy_source_if_unmodified_since.clone(),
-    };
-    let source = source(call, &request.headers, &wanted).await?;
-    let changes = Changes::of(&call.head.headers, input)?;
+    let (key, changes) = (key(&input.key)?, Changes::of(&call.head.headers, input)?);
+    let source = source(call).await?;
+    let bucket = open_destination(call, &source, &changes, &key).await?;
     if source.is_at(&bucket, &key) && changes.are_none() && !source.is_by_id {
         let detail = "this copy request is illegal because it is trying to copy an object to itself without changing the object's metadata, tags, storage class or checksum";
         return Err(error(S3ErrorCode::InvalidRequest, detail));
     }
-    let condition = write_condition(&request.headers)?;
-    check_tags(call, &source, changes.tags.as_deref(), (&bucket, &key)).await?;
-    let list = acl::kept(call, &bucket, &key, &request.headers).await?;
+    let list = acl::kept(call, &bucket, &key, &request.headers)?;
+    let conditions = Conditions::of_target(call, &call.head.headers);
+    let condition = conditions.for_write(call, (&bucket, &key), None).await?;
     let algorithm = changes.algorithm;
     let mut version = changes.applied_to(&source.view);
     version.headers.extend(list);
@@ -277,16 +299,6 @@ pub(super) async fn copy(
         version_id: written.id,
         ..CopyObjectOutput::default()
     }))
-}
-
-/// The library knows no conditions of copies on what they replace.
-fn write_condition(headers: &HeaderMap) -> Result<Precondition, S3Error> {
-    let condition = |name: &str| {
-        let parsed = header_text(headers, name).map(str::parse::<ETagCondition>);
-        let parsed = parsed.transpose();
-        parsed.map_err(|_| error(S3ErrorCode::InvalidArgument, "a condition has no entity tag"))
-    };
-    conditions::of_write(condition("if-match")?, condition("if-none-match")?)
 }
 
 /// When something was written that has just been.

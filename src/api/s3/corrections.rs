@@ -2,16 +2,20 @@
 
 use axum::body::{Body, to_bytes};
 use axum::http::{HeaderMap, HeaderValue, Response, StatusCode, header};
+use bytes::Bytes;
 
 use crate::api::s3::call::Call;
 use crate::api::s3::sts;
-use crate::model::limits;
 use crate::model::policy::Permission;
 
 /// How the library tells that a form is not as its policy says. To S3 that is no fault of the policy, but something that it does not allow.
 const UNMET: &str = "<Code>InvalidPolicyDocument</Code><Message>";
 /// What stands behind that where the policy itself is wrong.
 const UNREADABLE: &str = "failed to parse";
+
+/// Response extension with a document that replaces the one that s3s serialized.
+#[derive(Clone)]
+pub(super) struct XmlBody(pub(super) Bytes);
 
 /// Puts an answer right.
 pub(super) async fn correct(call: &Call, response: &mut Response<Body>) {
@@ -25,22 +29,35 @@ pub(super) async fn correct(call: &Call, response: &mut Response<Body>) {
         asked,
         Some(Permission::GetObjectAttributes | Permission::GetObjectVersionAttributes)
     );
-    // All else may be large.
-    if !is_refused && !tells_attributes {
+    let is_object = matches!(asked, Some(Permission::GetObject | Permission::GetObjectVersion));
+    let is_xml = response
+        .headers()
+        .get(header::CONTENT_TYPE)
+        .is_some_and(|of| of == "application/xml");
+    if !is_refused && (is_object || !is_xml) {
         return;
     }
+    // Documents are already in memory.
     let body = std::mem::take(response.body_mut());
-    let document = to_bytes(body, limits::S3_DOCUMENT_BYTES_MAX).await;
-    let document = document.unwrap_or_default();
-    let document = String::from_utf8_lossy(&document);
-    let corrected = match is_refused {
-        true if sts::is_asked(call) => sts::as_error(&document, status, &call.id),
-        true => with_id(&document, &call.id),
-        false => without_quotes(&document),
+    let document = match response.extensions_mut().remove::<XmlBody>() {
+        Some(XmlBody(document)) => document,
+        None => to_bytes(body, usize::MAX).await.unwrap_or_default(),
     };
+    if !is_refused && !tells_attributes && !document.contains(&b'\r') {
+        *response.body_mut() = Body::from(document);
+        return;
+    }
+    // An XML parser would turn a literal carriage return into a line feed.
+    let document = String::from_utf8_lossy(&document).replace('\r', "&#13;");
     if is_unmet(&document) {
         *response.status_mut() = StatusCode::FORBIDDEN;
     }
+    let corrected = match is_refused {
+        true if sts::is_asked(call) => sts::as_error(&document, status, &call.id),
+        true => with_id(&document, &call.id),
+        false if tells_attributes => without_quotes(&document),
+        false => document,
+    };
     *response.body_mut() = Body::from(corrected);
 }
 

@@ -80,6 +80,20 @@ pub(super) fn of_problem(problem: &Problem) -> S3Error {
     error(code, detail)
 }
 
+/// Converts an error from reading a request body. The only invalid body is one that ends early.
+pub(super) fn of_body(problem: &Problem) -> S3Error {
+    match problem.code() {
+        Code::InvalidRequest => error(S3ErrorCode::IncompleteBody, problem.detail()),
+        _ => of_problem(problem),
+    }
+}
+
+/// The error for a body that does not match `x-amz-content-sha256`.
+pub(super) fn payload_hash_mismatch() -> S3Error {
+    let detail = "the provided 'x-amz-content-sha256' header does not match what was computed";
+    other("XAmzContentSHA256Mismatch", StatusCode::BAD_REQUEST, detail)
+}
+
 /// The name of a bucket or object that is none.
 pub(super) fn of_name(failed: &NameError) -> S3Error {
     let code = match failed {

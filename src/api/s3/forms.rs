@@ -4,19 +4,22 @@
 //! Both read the fields, and the library alone decides whether they are as the policy of the form says. So it gets them written anew: what it did
 //! not find as it is found here would have been checked by nobody.
 
+use std::collections::BTreeMap;
+
 use axum::http::request::Parts;
-use axum::http::{HeaderMap, HeaderValue, Method, header};
+use axum::http::{HeaderMap, HeaderName, HeaderValue, Method, header};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use s3s::dto::{PutObjectInput, StorageClass, Tagging};
+use s3s::dto::Tagging;
+use s3s::post_policy::{PostPolicy, PostPolicyCondition};
 use s3s::xml::{Deserialize as _, Deserializer};
 use s3s::{S3Error, S3ErrorCode, S3Result};
 use serde_json::Value;
 use tokio::sync::SemaphorePermit;
 
 use crate::api::s3::call::Call;
-use crate::api::s3::errors::{error, not_implemented, of_region};
-use crate::api::s3::headers::{header_text, http_date};
+use crate::api::s3::errors::{error, of_region};
+use crate::api::s3::headers::{KEPT, header_text};
 use crate::api::s3::{guard, rewriting, tags};
 use crate::context::admissions::Admissions;
 use crate::context::errors::RegionError;
@@ -75,11 +78,86 @@ pub(super) async fn read(call: &Call) -> S3Result<SemaphorePermit<'_>> {
     Ok(room)
 }
 
-/// Fields that the library does not pass on.
-pub(super) struct FormFields {
-    acl: Option<String>,
-    tagging: Option<String>,
-    pub(super) token: Option<String>,
+/// The fields of a form as s3s checks them against its policy: names are in lowercase, the file
+/// name is substituted, and the last of several values counts.
+pub(super) struct FormFields(BTreeMap<String, String>);
+
+impl FormFields {
+    /// Returns the value of a field, or `None` if it is missing or empty.
+    pub(super) fn get(&self, name: &str) -> Option<&str> {
+        self.0
+            .get(name)
+            .map(String::as_str)
+            .filter(|value| !value.is_empty())
+    }
+
+    /// Applies the rules for form policies that s3s does not implement.
+    fn check_policy(&self) -> Result<(), S3Error> {
+        // s3s has already rejected a policy that cannot be parsed.
+        let Some(Ok(policy)) = self.get("policy").map(PostPolicy::from_base64) else {
+            return Ok(());
+        };
+        let denied = |detail: String| Err(error(S3ErrorCode::AccessDenied, detail));
+        let mut names_bucket = false;
+        for condition in &policy.conditions {
+            match condition {
+                // A browser uses the last type in a list.
+                PostPolicyCondition::StartsWith { field, prefix } if field == "content-type" => {
+                    let mut types = self.get(field).unwrap_or_default().split(',');
+                    if !types.all(|listed| listed.trim_start().starts_with(prefix.as_str())) {
+                        return denied(format!("every type in Content-Type must start with {prefix:?}"));
+                    }
+                }
+                PostPolicyCondition::Eq { field, .. } | PostPolicyCondition::StartsWith { field, .. } => {
+                    names_bucket |= field == "bucket";
+                }
+                PostPolicyCondition::ContentLengthRange { .. } => {}
+            }
+        }
+        match names_bucket {
+            true => Ok(()),
+            false => denied("the policy of the form must have a condition on the bucket".to_owned()),
+        }
+    }
+
+    /// Checks the fields and returns the headers of the equivalent PUT request.
+    ///
+    /// # Errors
+    /// 403 if the policy is not met, 400 for an invalid field, and 501 for an unsupported feature.
+    pub(super) fn headers(&self) -> Result<HeaderMap, S3Error> {
+        self.check_policy()?;
+        let invalid = |detail: String| error(S3ErrorCode::InvalidArgument, detail);
+        for (name, alias) in [("acl", "x-amz-acl"), ("tagging", "x-amz-tagging")] {
+            if self.get(name).is_some() && self.get(alias).is_some() {
+                return Err(invalid(format!(
+                    "the form has both {name} and {alias}: send only one"
+                )));
+            }
+        }
+        let is_header = |name: &HeaderName| match name.as_str() {
+            "content-md5" | "if-match" | "if-none-match" => true,
+            // s3s passes these on, and they may contain any text.
+            other if other == "x-amz-tagging" || other.starts_with("x-amz-meta-") => false,
+            other => other.starts_with("x-amz-") || KEPT.contains(name),
+        };
+        let mut headers = HeaderMap::new();
+        for (field, value) in self.0.iter().filter(|(_, value)| !value.is_empty()) {
+            let name = if field == "acl" { "x-amz-acl" } else { field };
+            let Some(name) = name.parse::<HeaderName>().ok().filter(is_header) else {
+                continue;
+            };
+            let is_valid = value.is_ascii() || name == header::CONTENT_DISPOSITION;
+            let value = HeaderValue::from_str(value).ok().filter(|_| is_valid);
+            let value = value.ok_or_else(|| {
+                invalid(format!(
+                    "the field {field} has characters that a header cannot have"
+                ))
+            })?;
+            headers.insert(name, value);
+        }
+        guard::check_features(&headers)?;
+        Ok(headers)
+    }
 }
 
 /// The fields of a form.
@@ -147,13 +225,10 @@ impl<'a> Fields<'a> {
             let detail = "the fields before the file are too large with its name in them";
             return Err(error(S3ErrorCode::MaxPostPreDataLengthExceededError, detail));
         }
-        let value = |name| Some(self.value(name)?.replace(FILE_NAME, self.file_name));
+        let values = self.values.iter();
+        let values = values.map(|(name, value)| (name.clone(), value.replace(FILE_NAME, self.file_name)));
         // It is read once.
-        let _ = call.form.set(FormFields {
-            acl: value("acl"),
-            tagging: value("tagging"),
-            token: value(guard::TOKEN_HEADER),
-        });
+        let _ = call.form.set(FormFields(values.collect()));
         let written = self.written().ok_or_else(malformed)?;
         call.body.replace_beginning(self.len, written.into());
         Ok(())
@@ -204,64 +279,17 @@ fn names(head: &str) -> Option<(&str, &str)> {
 /// # Errors
 /// 400.
 pub(super) fn object_tags(call: &Call, in_header: Option<&str>) -> Result<Vec<(String, String)>, S3Error> {
-    let Some(text) = call.form.get().and_then(|form| form.tagging.as_ref()) else {
+    let Some(text) = call.form.get().and_then(|form| form.get("tagging")) else {
         return tags::in_header(in_header);
     };
     let readable = rewriting::readable(text);
-    let text = readable.as_ref().unwrap_or(text);
+    let text = readable.as_deref().unwrap_or(text);
     let tagging = Tagging::deserialize(&mut Deserializer::new(text.as_bytes()));
     let tagging = tagging.map_err(|_| {
         let detail = "the field tagging must have a document such as <Tagging><TagSet>…</TagSet></Tagging>";
         error(S3ErrorCode::MalformedXML, detail)
     })?;
     tags::checked(tagging.tag_set, tags::OBJECT_TAGS_MAX)
-}
-
-/// What the headers of a PUT would be.
-pub(super) fn headers(call: &Call, input: &PutObjectInput) -> Result<HeaderMap, S3Error> {
-    let wants_more = [
-        input.server_side_encryption.is_some(),
-        input.sse_customer_algorithm.is_some(),
-        input.object_lock_mode.is_some(),
-        input.object_lock_legal_hold_status.is_some(),
-    ];
-    if wants_more.contains(&true) {
-        return Err(not_implemented("objects are neither encrypted nor locked"));
-    }
-    guard::check_storage_class(input.storage_class.as_ref().map(StorageClass::as_str))?;
-    // S3 calls the field `acl`, the library `x-amz-acl`.
-    let acl = call.form.get().and_then(|form| form.acl.clone());
-    let acl = acl.or_else(|| Some(input.acl.as_ref()?.as_str().to_owned()));
-    let expires = input.expires.as_ref().and_then(http_date);
-    let mut headers = HeaderMap::new();
-    for (name, value) in [
-        ("cache-control", &input.cache_control),
-        ("content-disposition", &input.content_disposition),
-        ("content-encoding", &input.content_encoding),
-        ("content-language", &input.content_language),
-        ("content-type", &input.content_type),
-        ("content-md5", &input.content_md5),
-        ("expires", &expires),
-        ("x-amz-acl", &acl),
-        ("x-amz-checksum-crc32", &input.checksum_crc32),
-        ("x-amz-checksum-crc32c", &input.checksum_crc32c),
-        ("x-amz-checksum-crc64nvme", &input.checksum_crc64nvme),
-        ("x-amz-checksum-sha1", &input.checksum_sha1),
-        ("x-amz-checksum-sha256", &input.checksum_sha256),
-        (
-            "x-amz-website-redirect-location",
-            &input.website_redirect_location,
-        ),
-    ] {
-        if let Some(value) = value {
-            let value = HeaderValue::from_str(value).map_err(|_| {
-                let detail = format!("the field {name} has letters that a header cannot have");
-                error(S3ErrorCode::InvalidArgument, detail)
-            })?;
-            headers.insert(name, value);
-        }
-    }
-    Ok(headers)
 }
 
 #[cfg(test)]

@@ -11,6 +11,7 @@ use s3s::dto::{StorageClass, Timestamp, TimestampFormat};
 use s3s::{S3Error, S3ErrorCode};
 
 use crate::api::s3::checksums::Algorithm;
+use crate::api::s3::combined;
 use crate::api::s3::errors::{error, not_implemented};
 use crate::api::s3::headers::{format_time, header_text, with_two_digits};
 
@@ -39,8 +40,8 @@ const NO_HEADERS: [&str; 10] = [
     "x-amz-trailer",
 ];
 
-/// Headers that some SDKs move into the query of a signed address, where they are signed, too. Checksums do not count there, as with S3: they are
-/// those of the empty body that the SDK had when it signed.
+/// Returns the headers that some SDKs move into the query of a presigned URL. The checksum of an
+/// empty body is left out, because SDKs add it when they sign a URL without knowing the body.
 fn headers_in_query(parts: &Parts) -> Vec<(String, String)> {
     if parameter(parts, "X-Amz-Signature").is_none() {
         return Vec::new();
@@ -50,12 +51,12 @@ fn headers_in_query(parts: &Parts) -> Vec<(String, String)> {
         let (name, value) = pair.split_once('=').unwrap_or((pair, ""));
         (decoded(name).to_ascii_lowercase(), decoded(value).into_owned())
     });
-    let is_checksum = |name: &str| {
-        let algorithm = name.strip_prefix("x-amz-checksum-");
-        algorithm.and_then(Algorithm::parse).is_some()
+    let is_placeholder = |name: &str, value: &str| {
+        let algorithm = name.strip_prefix("x-amz-checksum-").and_then(Algorithm::parse);
+        algorithm.is_some_and(|algorithm| combined::sum_of(algorithm, &[]) == value)
     };
-    let are_headers = pairs.filter(|(name, _)| {
-        name.starts_with("x-amz-") && !NO_HEADERS.contains(&name.as_str()) && !is_checksum(name)
+    let are_headers = pairs.filter(|(name, value)| {
+        name.starts_with("x-amz-") && !NO_HEADERS.contains(&name.as_str()) && !is_placeholder(name, value)
     });
     are_headers.collect()
 }
@@ -114,6 +115,7 @@ pub(super) fn decoded(text: &str) -> Cow<'_, str> {
 /// 400, and 403 where something is not signed that must be.
 pub(super) fn check(parts: &Parts) -> Result<(), S3Error> {
     check_letters(&parts.headers)?;
+    check_repeated(&parts.headers)?;
     let shown = parts.headers.get_all(header::AUTHORIZATION);
     let mut shown = shown.iter().map(HeaderValue::as_bytes);
     let (shown, other) = (shown.next(), shown.next());
@@ -145,13 +147,66 @@ pub(super) fn check(parts: &Parts) -> Result<(), S3Error> {
 /// the same name: a form would then be read for which nobody has made room.
 fn check_letters(headers: &HeaderMap) -> Result<(), S3Error> {
     let unread = headers.iter().find(|(name, value)| {
-        let is_asked_for = name.as_str() == "content-type" || name.as_str().starts_with("x-amz-");
+        let is_asked_for = matches!(name.as_str(), "content-type" | "content-disposition")
+            || name.as_str().starts_with("x-amz-");
         is_asked_for && std::str::from_utf8(value.as_bytes()).is_err()
     });
     unread.map_or(Ok(()), |(name, _)| {
         let detail = format!("a header is not UTF-8: {name}");
         Err(error(S3ErrorCode::InvalidArgument, detail))
     })
+}
+
+/// Rejects a repeated header that has a single value, so that a check and an operation cannot read
+/// different lines. Lists have already been joined into one line.
+fn check_repeated(headers: &HeaderMap) -> Result<(), S3Error> {
+    let is_single = |name: &str| match name {
+        "content-disposition" | "content-md5" | "content-type" | "expires" | "host" => true,
+        // s3s reads these lists from several lines.
+        "x-amz-object-attributes" | "x-amz-optional-object-attributes" => false,
+        name => name.starts_with("x-amz-"),
+    };
+    let mut names = headers.keys();
+    let repeated = names.find(|name| is_single(name.as_str()) && headers.get_all(*name).iter().count() > 1);
+    repeated.map_or(Ok(()), |name| {
+        let detail = format!("the header {name} appears more than once: send it once");
+        Err(error(S3ErrorCode::InvalidRequest, detail))
+    })
+}
+
+/// Rejects a request for a subresource that s3s has routed to the bucket or object itself. Without
+/// this check, `DELETE /bucket?metadataConfiguration` would delete the bucket.
+///
+/// # Errors
+/// 400 for a part without its upload ID or number, and 501 for other subresources.
+pub(super) fn check_subresource(operation: &str, parts: &Parts) -> Result<(), S3Error> {
+    const SUBRESOURCES: &str = "abac accelerate acl analytics annotation attributes cors delete encryption \
+        intelligent-tiering inventory legal-hold lifecycle location logging metadataAnnotationTable \
+        metadataConfiguration metadataInventoryTable metadataJournalTable metadataTable metrics notification \
+        object-lock ownershipControls partNumber policy policyStatus publicAccessBlock renameObject \
+        replication requestPayment restore retention select session tagging torrent uploadId uploads \
+        versioning versions website";
+    let is_fallback = matches!(
+        operation,
+        "PutObject" | "CopyObject" | "DeleteObject" | "CreateBucket" | "DeleteBucket"
+    );
+    let query = parts.uri.query().filter(|_| is_fallback);
+    let pairs = query.into_iter().flat_map(|query| query.split('&'));
+    let mut names = pairs.map(|pair| decoded(pair.split('=').next().unwrap_or_default()));
+    match names
+        .find(|name| SUBRESOURCES.split(' ').any(|known| known == name))
+        .as_deref()
+    {
+        None => Ok(()),
+        Some("uploadId" | "partNumber") => {
+            let detail = "uploading a part requires an object key, uploadId and partNumber";
+            Err(error(S3ErrorCode::InvalidArgument, detail))
+        }
+        Some(name) => Err(not_implemented(format!(
+            "{} is not implemented for ?{name}",
+            parts.method
+        ))),
+    }
 }
 
 /// Anybody can write such an address, and must not say in it as what an object is shown: it may be a page that a stranger has uploaded.
@@ -220,9 +275,9 @@ pub(super) fn check_features(headers: &HeaderMap) -> Result<(), S3Error> {
         "x-amz-write-offset-bytes",
     ];
     // Some clients say what they do not want.
-    let wanted = headers
-        .iter()
-        .filter(|(_, value)| !value.as_bytes().eq_ignore_ascii_case(b"false"));
+    let wanted = headers.iter().filter(|(name, value)| {
+        !(name.as_str().ends_with("-enabled") && value.as_bytes().eq_ignore_ascii_case(b"false"))
+    });
     let mut names = wanted.map(|(name, _)| name.as_str());
     let missing = names.find(|name| MISSING.iter().any(|missing| name.starts_with(missing)));
     if let Some(name) = missing {
@@ -236,7 +291,7 @@ pub(super) fn check_features(headers: &HeaderMap) -> Result<(), S3Error> {
 ///
 /// # Errors
 /// 501 for all others.
-pub(super) fn check_storage_class(class: Option<&str>) -> Result<(), S3Error> {
+fn check_storage_class(class: Option<&str>) -> Result<(), S3Error> {
     match class {
         None | Some(StorageClass::STANDARD | StorageClass::REDUCED_REDUNDANCY) => Ok(()),
         Some(other) => Err(not_implemented(format!(

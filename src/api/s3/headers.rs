@@ -8,6 +8,7 @@ use s3s::dto::{CopySource, Metadata, Timestamp, TimestampFormat};
 use s3s::{S3Error, S3ErrorCode};
 
 use crate::api::s3::errors::error;
+use crate::model::hlc::WallTime;
 use crate::model::limits;
 
 /// A header of a request; none where it is absent, or no text.
@@ -42,10 +43,34 @@ pub(super) fn with_two_digits(date: &str) -> Cow<'_, str> {
     }
 }
 
+/// Parses an HTTP date in any of the three formats of RFC 9110, section 5.6.7. The day may have a
+/// single digit. `now` determines the century of a two-digit year.
+pub(super) fn parse_date(text: &str, now: WallTime) -> Option<Timestamp> {
+    const MILLIS_PER_YEAR: u64 = 31_556_952_000;
+    let fields = text.split([' ', '-']).filter(|field| !field.is_empty());
+    let fields: Vec<&str> = fields.take(7).collect();
+    let ([weekday, day, month, year, time, "GMT"] | [weekday, month, day, time, year]) = fields[..] else {
+        return None;
+    };
+    let mut full_year: u64 = year.parse().ok()?;
+    if year.len() == 2 {
+        let latest = 1970 + now.as_millis() / MILLIS_PER_YEAR + 50;
+        full_year = latest - (latest - full_year) % 100;
+    }
+    let date = format!(
+        "{}, {day:0>2} {month} {full_year:04} {time} GMT",
+        weekday.get(..3)?
+    );
+    Timestamp::parse(TimestampFormat::HttpDate, &date).ok()
+}
+
 /// Makes one header of those that were sent several times, where that means the same. Signatures cover them so.
 pub(super) fn join_repeated(headers: &mut HeaderMap) {
     let is_joined = |name: &HeaderName| match name.as_str() {
         "cache-control" | "content-encoding" | "content-language" => true,
+        // Two joined dates or ranges are an invalid value, which is then ignored.
+        "range" => true,
+        name if name.starts_with("if-") || name.starts_with("x-amz-copy-source-if-") => true,
         name => name.starts_with("x-amz-meta-"),
     };
     let repeated = headers
@@ -65,21 +90,24 @@ pub(super) fn is_header(name: &str) -> bool {
     HeaderName::from_bytes(name.as_bytes()).is_ok()
 }
 
+/// Name of the header with an object's website redirect.
+pub(super) const REDIRECT: &str = "x-amz-website-redirect-location";
+
 /// The headers that an object keeps, as the client gives them.
-static KEPT: [HeaderName; 7] = [
+pub(super) static KEPT: [HeaderName; 7] = [
     header::CACHE_CONTROL,
     header::CONTENT_DISPOSITION,
     header::CONTENT_ENCODING,
     header::CONTENT_LANGUAGE,
     header::CONTENT_TYPE,
     header::EXPIRES,
-    HeaderName::from_static("x-amz-website-redirect-location"),
+    HeaderName::from_static(REDIRECT),
 ];
 
 /// What an object keeps of the headers of a request.
 pub(super) fn kept_headers(headers: &HeaderMap) -> Vec<(String, String)> {
     let given = KEPT.iter().filter_map(|name| {
-        let value = header_text(headers, name)?;
+        let value = std::str::from_utf8(headers.get(name)?.as_bytes()).ok()?;
         Some((name.as_str().to_owned(), value.to_owned()))
     });
     let given = given.map(|(name, value)| match name == "content-encoding" {

@@ -10,16 +10,20 @@ use s3s::dto::{
     ListObjectsInput, ListObjectsOutput, ListObjectsV2Input, ListObjectsV2Output, Object, ObjectStorageClass,
     ObjectVersion, ObjectVersionStorageClass, Owner,
 };
+use s3s::xml::{SerResult, SerializeContent as _, Serializer};
 use s3s::{S3Error, S3ErrorCode, S3Response, S3Result};
 
 use crate::api::s3::buckets::owner;
 use crate::api::s3::call::{Call, OpenBucket, time};
-use crate::api::s3::errors::{error, of_region};
+use crate::api::s3::corrections::XmlBody;
+use crate::api::s3::errors::{error, internal, of_region};
 use crate::context::errors::RegionError;
 use crate::context::views::{Answer, ListedObject, ObjectPage};
 use crate::model::bucket::{Listed, ObjectListing, ObjectPlace, ObjectQuery};
 use crate::model::limits;
 use crate::model::object::ObjectSummary;
+
+const XMLNS: &str = "http://s3.amazonaws.com/doc/2006-03-01/";
 
 /// What stays as it is in names that are encoded for XML.
 pub(super) const PLAIN: &AsciiSet = &NON_ALPHANUMERIC
@@ -265,31 +269,7 @@ pub(super) async fn versions(
     };
     let page = read(call, &bucket, page).await?;
     let next = next_place(&page);
-    let owner = owner(&bucket.settings.owner);
-    let (mut versions, mut markers, mut prefixes) = (Vec::new(), Vec::new(), Vec::new());
-    for entry in page.entries {
-        let name = names.show(&entry.place.name);
-        match entry.shown {
-            ListedObject::CommonPrefix => prefixes.push(CommonPrefix { prefix: Some(name) }),
-            ListedObject::Version { summary, is_current } if summary.is_delete_marker => {
-                markers.push(DeleteMarkerEntry {
-                    is_latest: Some(is_current),
-                    key: Some(name),
-                    last_modified: Some(time(summary.version.hlc.wall())),
-                    owner: Some(owner.clone()),
-                    version_id: Some(summary.id.to_string()),
-                });
-            }
-            ListedObject::Version { summary, is_current } => {
-                versions.push(version(name, summary, is_current, &owner));
-            }
-            ListedObject::Upload { .. } => {}
-        }
-    }
-    Ok(S3Response::new(ListObjectVersionsOutput {
-        common_prefixes: Some(prefixes),
-        delete_markers: Some(markers),
-        versions: Some(versions),
+    let header = ListObjectVersionsOutput {
         delimiter: names.said(input.delimiter.as_deref()),
         encoding_type: names.encoding(),
         is_truncated: Some(next.is_some()),
@@ -301,7 +281,51 @@ pub(super) async fn versions(
         next_version_id_marker: next.and_then(|next| next.id),
         prefix: Some(names.show(input.prefix.as_deref().unwrap_or_default())),
         ..ListObjectVersionsOutput::default()
-    }))
+    };
+    let (mut document, owner) = (Vec::new(), owner(&bucket.settings.owner));
+    let mut xml = Serializer::new(&mut document);
+    let written = xml.decl().and_then(|()| {
+        xml.element_with_ns("ListVersionsResult", XMLNS, |xml| {
+            header.serialize_content(xml)?;
+            write_versions(xml, page, names, &owner)
+        })
+    });
+    written.map_err(|_| internal())?;
+    let mut response = S3Response::new(ListObjectVersionsOutput::default());
+    response.extensions.insert(XmlBody(document.into()));
+    Ok(response)
+}
+
+/// Writes versions and delete markers as one sequence, by key and newest first. s3s would group
+/// them by element name, and clients rely on the order to tell which entry replaced which.
+fn write_versions(
+    xml: &mut Serializer<&mut Vec<u8>>,
+    page: ObjectPage,
+    names: Names,
+    owner: &Owner,
+) -> SerResult {
+    let mut prefixes = Vec::new();
+    for entry in page.entries {
+        let name = names.show(&entry.place.name);
+        match entry.shown {
+            ListedObject::CommonPrefix => prefixes.push(CommonPrefix { prefix: Some(name) }),
+            ListedObject::Version { summary, is_current } if summary.is_delete_marker => {
+                let marker = DeleteMarkerEntry {
+                    is_latest: Some(is_current),
+                    key: Some(name),
+                    last_modified: Some(time(summary.version.hlc.wall())),
+                    owner: Some(owner.clone()),
+                    version_id: Some(summary.id.to_string()),
+                };
+                xml.content("DeleteMarker", &marker)?;
+            }
+            ListedObject::Version { summary, is_current } => {
+                xml.content("Version", &version(name, summary, is_current, owner))?;
+            }
+            ListedObject::Upload { .. } => {}
+        }
+    }
+    xml.flattened_list("CommonPrefixes", &prefixes)
 }
 
 fn version(name: String, summary: ObjectSummary, is_current: bool, owner: &Owner) -> ObjectVersion {

@@ -48,19 +48,27 @@ mod buckets_test;
 #[cfg(test)]
 pub(crate) mod client_test;
 #[cfg(test)]
+mod conditions_test;
+#[cfg(test)]
 mod copy_test;
 #[cfg(test)]
 mod habits_test;
 #[cfg(test)]
+mod integrity_test;
+#[cfg(test)]
 mod multipart_test;
 #[cfg(test)]
 mod objects_test;
+#[cfg(test)]
+mod policy_context_test;
 #[cfg(test)]
 mod sharing_test;
 #[cfg(test)]
 mod signatures_test;
 #[cfg(test)]
 mod sts_test;
+#[cfg(test)]
+mod versions_test;
 
 use std::convert::Infallible;
 use std::panic::AssertUnwindSafe;
@@ -69,7 +77,7 @@ use std::time::Instant;
 
 use axum::body::Body;
 use axum::extract::Request;
-use axum::http::{HeaderValue, Method, Response, StatusCode, header};
+use axum::http::{HeaderMap, HeaderValue, Method, Response, StatusCode, header};
 use futures_util::FutureExt as _;
 use s3s::S3Result;
 use s3s::config::{S3Config, S3ConfigProvider, StaticConfigProvider};
@@ -216,6 +224,7 @@ async fn finish(call: &Call, response: &mut Response<Body>) {
     if is_part && response.status() == StatusCode::OK {
         *response.status_mut() = StatusCode::PARTIAL_CONTENT;
     }
+    sandbox(response.headers_mut());
     if response.status() == StatusCode::NOT_MODIFIED {
         *response.body_mut() = Body::empty();
         response.headers_mut().remove(header::CONTENT_TYPE);
@@ -228,13 +237,26 @@ async fn finish(call: &Call, response: &mut Response<Body>) {
         headers.insert(header::CONTENT_TYPE, HeaderValue::from_static("application/xml"));
     }
     headers.insert("x-amz-request-id", id);
-    if call.api.region.context().access.rules.names.is_some() {
-        // Such a node asks nobody for a key: a page among its objects could do whatever its reader may.
-        let apart = HeaderValue::from_static("sandbox allow-scripts");
-        headers.insert(header::CONTENT_SECURITY_POLICY, apart);
-    }
     if is_unread {
         headers.insert(header::CONNECTION, HeaderValue::from_static("close"));
+    }
+}
+
+/// Makes a browser run a stored page in an opaque origin. A node cannot tell whether a proxy serves
+/// the admin API under the same host name, so this applies to every response
+/// (decision record 0051).
+fn sandbox(headers: &mut HeaderMap) {
+    headers.insert(
+        header::X_CONTENT_TYPE_OPTIONS,
+        HeaderValue::from_static("nosniff"),
+    );
+    // Some browsers do not display a sandboxed PDF, and their viewers run in a separate origin.
+    if headers
+        .get(header::CONTENT_TYPE)
+        .is_none_or(|of| of != "application/pdf")
+    {
+        let policy = HeaderValue::from_static("sandbox allow-scripts");
+        headers.insert(header::CONTENT_SECURITY_POLICY, policy);
     }
 }
 

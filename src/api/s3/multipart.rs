@@ -15,8 +15,9 @@ use s3s::dto::{
 use s3s::{S3Error, S3ErrorCode, S3Request, S3Response, S3Result};
 
 use crate::api::s3::call::{Call, OpenBucket, key, time};
-use crate::api::s3::checksums::{self, Algorithm, COMPOSITE, FULL_OBJECT, Summed, Sums, add_headers, kept};
-use crate::api::s3::conditions::Conditions;
+use crate::api::s3::checksums::{
+    self, Algorithm, COMPOSITE, Expected, FULL_OBJECT, Summed, Sums, add_headers, kept,
+};
 use crate::api::s3::errors::{error, of_region, other};
 use crate::api::s3::headers::{kept_headers, kept_metadata};
 use crate::api::s3::objects::{Upload, check_version, store};
@@ -26,7 +27,7 @@ use crate::context::views::{Answer, UploadPartView, UploadView};
 use crate::model::bucket::ObjectQuery;
 use crate::model::ids::{Key, SubKey};
 use crate::model::limits;
-use crate::model::object::{ObjectVersion, UPLOAD, upload_part};
+use crate::model::object::{CANNED_ACL, ObjectVersion, UPLOAD, upload_part};
 use crate::model::record::Version;
 use crate::model::request::{Operation, Precondition};
 use crate::objects::Stored;
@@ -127,13 +128,16 @@ pub(super) async fn create(
     let (bucket, key) = (call.bucket().await?, key(&input.key)?);
     let (algorithm, of) = checksum_of(&input)?;
     let tags = tags::in_header(input.tagging.as_deref())?;
-    tags::check_new(call, (&bucket, &key), &tags).await?;
-    let list = acl::kept(call, &bucket, &key, &request.headers).await?;
+    tags::check_new(call, (&bucket, &key), &tags)?;
+    let list = acl::kept(call, &bucket, &key, &request.headers)?;
     let id = new_id(call);
     let upload = (UPLOAD.to_owned(), id.clone());
     let headers = kept_headers(&call.head.headers).into_iter().chain(list);
+    let canned = input
+        .acl
+        .map(|acl| (CANNED_ACL.to_owned(), acl.as_str().to_owned()));
     let begun = ObjectVersion {
-        headers: headers.chain([upload]).collect(),
+        headers: headers.chain(canned).chain([upload]).collect(),
         metadata: kept_metadata(input.metadata)?,
         tags,
         checksums: kept(algorithm, String::new(), of),
@@ -173,6 +177,7 @@ impl Taking {
             })?;
         let (bucket, key) = (bucket_of(call, id).await?, key(name)?);
         let ((_, begun), _) = open(call, &bucket, &key, id, (0, 1, 0)).await?;
+        call.check_upload(&bucket, &key, &begun)?;
         let algorithm = checksums::stored(&begun.checksums).map(|(algorithm, ..)| algorithm);
         Ok(Self {
             bucket,
@@ -182,17 +187,22 @@ impl Taking {
         })
     }
 
-    /// Keeps a part. Returns its entity tag and its checksum.
+    /// Records a part and returns its entity tag and checksums. If the client `supplied` a checksum
+    /// with another algorithm than the upload's, the part keeps both, because the client may list
+    /// either when it completes the upload.
     async fn take(
         self,
         call: &Call,
         stored: Stored,
         mut summed: Summed,
+        supplied: Option<Algorithm>,
     ) -> Result<(ETag, Vec<(String, String)>), S3Error> {
+        let mut checksums = summed.kept(self.algorithm);
+        checksums.extend(supplied.and_then(|supplied| summed.kept(supplied).into_iter().next()));
         let part = ObjectVersion {
             size: stored.size,
             etag: summed.etag(),
-            checksums: summed.kept(self.algorithm),
+            checksums,
             bytes: stored.bytes.clone(),
             ..ObjectVersion::default()
         };
@@ -219,7 +229,8 @@ pub(super) async fn upload(
         algorithm: Some(taking.algorithm),
     };
     let (stored, summed, _) = store(call, upload, body, &request).await?;
-    let (etag, sums) = taking.take(call, stored, summed).await?;
+    let supplied = Expected::of(&request.headers)?.algorithm();
+    let (etag, sums) = taking.take(call, stored, summed, supplied).await?;
     let mut headers = HeaderMap::new();
     add_headers(&sums, &mut headers);
     headers.remove("x-amz-checksum-type");
@@ -236,13 +247,7 @@ pub(super) async fn upload_copy(
 ) -> S3Result<S3Response<UploadPartCopyOutput>> {
     let input = request.input;
     let taking = Taking::begin(call, &input.key, &input.upload_id, input.part_number).await?;
-    let wanted = Conditions {
-        if_match: input.copy_source_if_match,
-        if_none_match: input.copy_source_if_none_match,
-        if_modified_since: input.copy_source_if_modified_since,
-        if_unmodified_since: input.copy_source_if_unmodified_since,
-    };
-    let source = copy::source(call, &request.headers, &wanted).await?;
+    let source = copy::source(call).await?;
     let size = source.view.version.size;
     let range = match &input.copy_source_range {
         None => 0..size,
@@ -265,7 +270,7 @@ pub(super) async fn upload_copy(
     let mut sums = Sums::new([taking.algorithm]);
     let place = (&taking.bucket, &taking.key);
     let stored = copy::store_range(call, &source, place, range, |bytes: &[u8]| sums.update(bytes)).await?;
-    let (etag, sums) = taking.take(call, stored, sums.finish()).await?;
+    let (etag, sums) = taking.take(call, stored, sums.finish(), None).await?;
     let sums = checksums::shown(&sums);
     Ok(S3Response::new(UploadPartCopyOutput {
         copy_part_result: Some(CopyPartResult {

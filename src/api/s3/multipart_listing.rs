@@ -1,13 +1,13 @@
 //! Lists uploads that are under way, and the parts of one.
 
 use s3s::dto::{
-    ChecksumAlgorithm, CommonPrefix, ETag, ListMultipartUploadsInput, ListMultipartUploadsOutput,
+    ChecksumAlgorithm, CommonPrefix, ETag, Initiator, ListMultipartUploadsInput, ListMultipartUploadsOutput,
     ListPartsInput, ListPartsOutput, MultipartUpload, Part, StorageClass,
 };
 use s3s::{S3Response, S3Result};
 
 use crate::api::s3::buckets::owner;
-use crate::api::s3::call::{Call, key, time};
+use crate::api::s3::call::{Call, OpenBucket, key, time};
 use crate::api::s3::checksums;
 use crate::api::s3::listing::{self, Names, Page, place_behind};
 use crate::api::s3::multipart::{bucket_of, open};
@@ -16,6 +16,15 @@ use crate::model::bucket::Listed;
 
 fn standard() -> Option<StorageClass> {
     Some(StorageClass::from_static(StorageClass::STANDARD))
+}
+
+/// Uploads do not record who created them, but some SDKs fail if this element is missing.
+fn initiator(bucket: &OpenBucket) -> Initiator {
+    let owner = owner(&bucket.settings.owner);
+    Initiator {
+        display_name: owner.display_name,
+        id: owner.id,
+    }
 }
 
 pub(super) async fn uploads(
@@ -41,6 +50,7 @@ pub(super) async fn uploads(
             // Of those that have ended only parts are left, for whoever tidies up.
             ListedObject::Upload { begun: Some(begun) } => uploads.push(MultipartUpload {
                 initiated: Some(time(begun.hlc.wall())),
+                initiator: Some(initiator(&bucket)),
                 key: name,
                 owner: Some(owner(&bucket.settings.owner)),
                 storage_class: standard(),
@@ -85,6 +95,7 @@ pub(super) async fn parts(call: &Call, input: ListPartsInput) -> S3Result<S3Resp
         next_part_number_marker: view.next.and_then(|next| i32::try_from(next).ok()),
         part_number_marker: i32::try_from(after).ok(),
         parts: Some(view.parts.iter().map(part).collect()),
+        initiator: Some(initiator(&bucket)),
         max_parts: i32::try_from(limit).ok(),
         owner: Some(owner(&bucket.settings.owner)),
         storage_class: standard(),

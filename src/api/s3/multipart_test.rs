@@ -60,6 +60,10 @@ async fn an_upload_is_completed_once_and_the_answer_can_be_asked_for_again() {
     assert_eq!(texts(&parts, "PartNumber"), ["1", "7"]);
     let uploads = client.call("GET /photos?uploads").await.expect(200);
     assert_eq!(texts(&uploads, "UploadId"), [upload.id.as_str()]);
+    assert_eq!(
+        [&parts, &uploads].map(|page| texts(page, "Initiator").len()),
+        [1, 1]
+    );
     refused(&client.call("GET /photos/k").await, 404, "NoSuchKey");
 
     client.set_versioning("Suspended").await;

@@ -3,7 +3,7 @@
 
 use std::sync::Arc;
 
-use axum::http::{HeaderMap, HeaderValue, StatusCode};
+use axum::http::{HeaderMap, HeaderValue, header};
 use s3s::dto::{
     DeleteObjectInput, DeleteObjectOutput, DeleteObjectsInput, DeleteObjectsOutput, DeletedObject, ETag,
     Error as FailedObject, PutObjectInput, PutObjectOutput, StreamingBlob,
@@ -11,10 +11,10 @@ use s3s::dto::{
 use s3s::{S3Error, S3ErrorCode, S3Request, S3Response, S3Result, TrailingHeaders};
 
 use crate::api::s3::call::{Call, OpenBucket, key, precondition_failed, version_id};
-use crate::api::s3::checksums::{Algorithm, Expected, Summed, Sums, add_headers};
-use crate::api::s3::conditions::{self, DeleteConditions};
-use crate::api::s3::errors::{error, of_region, other};
-use crate::api::s3::headers::{header_text, kept_headers, kept_metadata};
+use crate::api::s3::checksums::{Algorithm, Expected, Summed, Sums, add_headers, check_length};
+use crate::api::s3::conditions::{Conditions, DeleteConditions};
+use crate::api::s3::errors::{error, of_region, payload_hash_mismatch};
+use crate::api::s3::headers::{kept_headers, kept_metadata, parse_date};
 use crate::api::s3::permissions::Attempt;
 use crate::api::s3::{acl, copy, forms, lifecycle, reading, tags};
 use crate::model::bucket::Versioning;
@@ -25,6 +25,9 @@ use crate::model::object::{self, NULL_VERSION, ObjectVersion, null_version};
 use crate::model::request::{Operation, Precondition, WriteEffect};
 use crate::model::session::SessionToken;
 use crate::objects::{StoreFailure, Stored};
+
+/// Header that makes a delete conditional on the exact modification time.
+const MODIFIED_HEADER: &str = "x-amz-if-match-last-modified-time";
 
 /// Where the bytes of an object go.
 pub(super) struct Upload<'a> {
@@ -46,12 +49,16 @@ pub(super) async fn store<T>(
     body: Option<StreamingBlob>,
     request: &S3Request<T>,
 ) -> Result<(Stored, Summed, Algorithm), S3Error> {
-    let expected = Expected::of(&request.headers)?;
+    let mut expected = Expected::of(&request.headers)?;
+    // s3s verifies the payload hash only together with a signature.
+    if !call.head.headers.contains_key(header::AUTHORIZATION) {
+        expected = expected.with_payload_hash(&call.head.headers);
+    }
     let chosen = upload
         .algorithm
         .or(expected.algorithm())
         .unwrap_or(Algorithm::Crc64Nvme);
-    let mut sums = Sums::new([Some(chosen), expected.algorithm()].into_iter().flatten());
+    let mut sums = Sums::new(expected.algorithms().chain([chosen]));
     let body = body.unwrap_or_else(|| StreamingBlob::from(s3s::Body::empty()));
     let admission = &call.asked().admission;
     let storing = call.api.objects.store(
@@ -72,14 +79,7 @@ pub(super) async fn store<T>(
             .take_failure()
             .unwrap_or_else(|| not_as_signed(&request.headers)),
     })?;
-    // Of what is framed the library tells the right one only where it has looked.
-    let decoded = header_text(&request.headers, "x-amz-decoded-content-length");
-    let decoded = decoded.and_then(|length| length.parse::<i64>().ok());
-    let length = decoded.or(upload.length);
-    if length.is_some_and(|length| u64::try_from(length) != Ok(stored.size)) {
-        let detail = "you did not provide the number of bytes specified by the Content-Length HTTP header";
-        return Err(error(S3ErrorCode::IncompleteBody, detail));
-    }
+    check_length(&request.headers, upload.length, stored.size)?;
     let mut summed = sums.finish();
     let trailers = request.trailing_headers.as_ref();
     let trailers = trailers.or_else(|| request.extensions.get::<TrailingHeaders>());
@@ -96,8 +96,7 @@ pub(super) fn not_as_signed(headers: &HeaderMap) -> S3Error {
         let detail = "a chunk of the body is not what was signed";
         return error(S3ErrorCode::SignatureDoesNotMatch, detail);
     }
-    let detail = "the provided 'x-amz-content-sha256' header does not match what was computed";
-    other("XAmzContentSHA256Mismatch", StatusCode::BAD_REQUEST, detail)
+    payload_hash_mismatch()
 }
 
 /// A version that was written.
@@ -151,29 +150,28 @@ pub(super) async fn put(
     let body = request.input.body.take();
     let key = key(&request.input.key)?;
     let tags = forms::object_tags(call, request.input.tagging.as_deref())?;
-    let bucket = if forms::is_form(&call.head) {
-        request.headers = forms::headers(call, &request.input)?;
+    let bucket = if let Some(form) = call.form.get() {
+        request.headers = form.headers()?;
         let attempt = Attempt {
             tags: &tags,
             headers: Some(&request.headers),
             // The path has named no object.
             ..Attempt::new("PostObject", call.bucket_name()?, Some(key.as_str()))
         };
-        call.bucket_for(&attempt).await?
+        let bucket = call.bucket_for(&attempt).await?;
+        bucket.check_owner(request.headers.get("x-amz-expected-bucket-owner"))?;
+        bucket
     } else {
+        // Restores the headers that `rewriting` withheld from s3s.
+        request.headers = call.head.headers.clone();
         call.bucket().await?
     };
-    let input = &request.input;
-    let condition = conditions::of_write(input.if_match.clone(), input.if_none_match.clone())?;
-    tags::check_new(call, (&bucket, &key), &tags).await?;
-    let list = acl::kept(call, &bucket, &key, &request.headers).await?;
-    // The library may have got fewer: see `rewriting`.
-    let said = if forms::is_form(&call.head) {
-        &request.headers
-    } else {
-        &call.head.headers
-    };
-    let headers = kept_headers(said).into_iter().chain(list).collect();
+    let (input, target) = (&request.input, (&bucket, &key));
+    tags::check_new(call, target, &tags)?;
+    let list = acl::kept(call, &bucket, &key, &request.headers)?;
+    let conditions = Conditions::of_target(call, &request.headers);
+    let condition = conditions.for_write(call, target, None).await?;
+    let headers = kept_headers(&request.headers).into_iter().chain(list).collect();
     let metadata = kept_metadata(input.metadata.clone())?;
     let upload = Upload {
         bucket: &bucket.name,
@@ -196,16 +194,21 @@ pub(super) async fn put(
     let mut answered = HeaderMap::new();
     add_headers(&version.checksums, &mut answered);
     let object = (key.as_str(), version.size, &version.tags[..]);
-    let output = PutObjectOutput {
-        e_tag: Some(ETag::Strong(version.etag.clone())),
-        expiration: lifecycle::told(&bucket, object, copy::now(call)),
-        version_id: write_version(call, &bucket, &key, version, condition, None)
-            .await?
-            .id,
-        ..PutObjectOutput::default()
-    };
+    let expiration = lifecycle::told(&bucket, object, copy::now(call));
+    let etag = ETag::Strong(version.etag.clone());
+    let written = write_version(call, &bucket, &key, version, condition, None).await?;
     // Its bytes are pinned until the record refers to them.
     drop(stored);
+    // s3s leaves these headers out of the response to a form.
+    answered.extend(etag.to_http_header().map(|etag| (header::ETAG, etag)));
+    if let Some(id) = written.id.and_then(|id| HeaderValue::try_from(id).ok()) {
+        answered.insert("x-amz-version-id", id);
+    }
+    let output = PutObjectOutput {
+        e_tag: Some(etag),
+        expiration,
+        ..PutObjectOutput::default()
+    };
     Ok(S3Response::with_headers(output, answered))
 }
 
@@ -280,13 +283,29 @@ pub(super) async fn delete(
     call: &Call,
     input: DeleteObjectInput,
 ) -> S3Result<S3Response<DeleteObjectOutput>> {
-    let bucket = call.bucket().await?;
-    let wanted = DeleteConditions {
-        condition: conditions::of_write(input.if_match, None)?,
-        size: input.if_match_size,
-        modified: input.if_match_last_modified_time,
-    };
+    let (bucket, key) = (call.bucket().await?, key(&input.key)?);
     let id = version_id(input.version_id.as_deref())?;
+    let modified = call
+        .head
+        .headers
+        .get(MODIFIED_HEADER)
+        .filter(|date| !date.is_empty());
+    let modified = modified.map(|date| {
+        let date = date.to_str().unwrap_or_default();
+        let invalid = || {
+            error(
+                S3ErrorCode::InvalidArgument,
+                format!("{MODIFIED_HEADER} is not an HTTP date"),
+            )
+        };
+        parse_date(date, copy::now(call)).ok_or_else(invalid)
+    });
+    let conditions = Conditions::of_target(call, &call.head.headers);
+    let wanted = DeleteConditions {
+        modified: modified.transpose()?,
+        size: input.if_match_size,
+        condition: conditions.for_write(call, (&bucket, &key), id.clone()).await?,
+    };
     let deleted = delete_one(call, bucket, &input.key, id, wanted).await?;
     Ok(S3Response::new(DeleteObjectOutput {
         delete_marker: deleted.is_marker.then_some(true),
@@ -324,9 +343,12 @@ pub(super) async fn delete_many(
     let is_quiet = wanted.quiet == Some(true);
     let (mut deleted, mut errors) = (Vec::new(), Vec::new());
     for object in wanted.objects {
-        let tag = object.e_tag.map(|tag| vec![tag.into_value()]);
         let wanted = DeleteConditions {
-            condition: tag.map_or(Precondition::None, Precondition::Matches),
+            condition: match object.e_tag {
+                None => Precondition::None,
+                Some(tag) if tag.value() == "*" => Precondition::Exists,
+                Some(tag) => Precondition::Matches(tag.into_strong().into_iter().collect()),
+            },
             size: object.size,
             modified: object.last_modified_time,
         };

@@ -1,5 +1,7 @@
 //! What clients want to do, in the words of policies: which permission each operation takes, and what conditions can look at.
 
+use std::borrow::Cow;
+
 use axum::http::HeaderMap;
 use axum::http::request::Parts;
 use s3s::dto::CopySource;
@@ -8,8 +10,10 @@ use serde::de::IntoDeserializer as _;
 use serde::de::value::{Error, StrDeserializer};
 
 use crate::api::access;
-use crate::api::s3::{guard, headers};
+use crate::api::s3::guard;
+use crate::api::s3::headers::{self, header_text};
 use crate::model::ids::Namespace;
+use crate::model::object::{CANNED_ACL, ObjectVersion};
 use crate::model::policy::{ConditionKey, Permission, RequestContext};
 
 /// What somebody wants to do, and with what.
@@ -24,8 +28,8 @@ pub(super) struct Attempt<'a> {
     pub(super) tags: &'a [(String, String)],
     /// What stands in a form in place of headers.
     pub(super) headers: Option<&'a HeaderMap>,
-    /// What the operation does besides, such as sharing what it writes: then that is asked.
-    pub(super) besides: Option<Permission>,
+    /// ID of the multipart upload that the operation writes to.
+    pub(super) upload: Option<&'a str>,
 }
 
 /// The permission of this name.
@@ -90,54 +94,79 @@ impl<'a> Attempt<'a> {
             version: None,
             tags: &[],
             headers: None,
-            besides: None,
+            upload: None,
         }
     }
 
     pub(super) fn permission(&self) -> Permission {
-        let own = || permission(self.operation, self.version.is_some());
-        self.besides.unwrap_or_else(own)
+        permission(self.operation, self.version.is_some())
     }
 
-    /// What conditions can look at, but for the tags that the object has.
+    /// Returns the condition values that come from the request.
+    ///
+    /// A header or parameter is included only for the operations that use it, because a client
+    /// could otherwise satisfy a condition with a value that has no effect (decision record 0051).
+    /// `s3:x-amz-server-side-encryption` never has a value, because nothing is encrypted.
     pub(super) fn context(&self, head: &Parts) -> RequestContext {
-        let in_query = [
-            ("prefix", ConditionKey::Prefix),
-            ("delimiter", ConditionKey::Delimiter),
-            ("max-keys", ConditionKey::MaxKeys),
-        ];
-        let in_query = in_query
-            .into_iter()
-            .filter_map(|(name, key)| Some((key, guard::parameter(head, name)?.into_owned())));
-        let in_headers = [
-            ("x-amz-acl", ConditionKey::Acl),
-            ("x-amz-metadata-directive", ConditionKey::MetadataDirective),
-            ("x-amz-server-side-encryption", ConditionKey::ServerSideEncryption),
-        ];
+        use ConditionKey::{Acl, Delimiter, MaxKeys, MetadataDirective, Prefix};
+        let used: &[ConditionKey] = match self.operation {
+            "ListObjects" | "ListObjectsV2" | "ListObjectVersions" => &[Prefix, Delimiter, MaxKeys],
+            "ListMultipartUploads" => &[Prefix, Delimiter],
+            "PutObject"
+            | "PostObject"
+            | "CreateMultipartUpload"
+            | "PutObjectAcl"
+            | "CreateBucket"
+            | "PutBucketAcl" => &[Acl],
+            "CopyObject" => &[Acl, ConditionKey::CopySource, MetadataDirective],
+            "UploadPartCopy" => &[ConditionKey::CopySource],
+            _ => &[],
+        };
         let headers = self.headers.unwrap_or(&head.headers);
-        let in_headers = in_headers.into_iter().filter_map(|(name, key)| {
-            let value = String::from_utf8_lossy(headers.get(name)?.as_bytes());
-            Some((key, value.into_owned()))
+        let parameter = |name| guard::parameter(head, name).map(Cow::into_owned);
+        let header = |name: &str| {
+            header_text(headers, name)
+                .filter(|value| !value.is_empty())
+                .map(str::to_owned)
+        };
+        let values = used.iter().filter_map(|key| {
+            let value = match key {
+                Prefix => parameter("prefix"),
+                Delimiter => parameter("delimiter"),
+                MaxKeys => parameter("max-keys"),
+                Acl => header("x-amz-acl"),
+                MetadataDirective => header("x-amz-metadata-directive"),
+                ConditionKey::CopySource => copied_name(headers),
+                _ => None,
+            };
+            Some((key.clone(), value?))
         });
-        let copied = copied_name(&head.headers).map(|name| (ConditionKey::CopySource, name));
-        let version = self.version.iter();
-        let version = version.map(|id| (ConditionKey::VersionId, (*id).to_owned()));
-        let tags = self.tags.iter().flat_map(|(name, value)| {
-            [
-                (ConditionKey::RequestObjectTagKeys, name.clone()),
-                (ConditionKey::RequestObjectTag(name.clone()), value.clone()),
-            ]
-        });
+        let version = self.version.map(|id| (ConditionKey::VersionId, id.to_owned()));
         let mut context = access::policy_context(&head.headers, &head.extensions);
-        context.permission = Some(permission(self.operation, self.version.is_some()));
-        let values = in_query
-            .chain(in_headers)
-            .chain(copied)
-            .chain(version)
-            .chain(tags);
-        context.values.extend(values);
+        context.permission = Some(self.permission());
+        context
+            .values
+            .extend(values.chain(version).chain(tag_values(self.tags)));
         context
     }
+}
+
+fn tag_values(tags: &[(String, String)]) -> impl Iterator<Item = (ConditionKey, String)> {
+    tags.iter().flat_map(|(name, value)| {
+        [
+            (ConditionKey::RequestObjectTagKeys, name.clone()),
+            (ConditionKey::RequestObjectTag(name.clone()), value.clone()),
+        ]
+    })
+}
+
+/// Sets the condition values for the tags and the canned ACL to those that a multipart upload was
+/// created with.
+pub(super) fn set_upload_values(context: &mut RequestContext, upload: &ObjectVersion) {
+    context.values.retain(|(key, _)| !key.describes_new_object());
+    let acl = upload.headers.iter().filter(|(name, _)| name == CANNED_ACL);
+    let acl = acl.map(|(_, canned)| (ConditionKey::Acl, canned.clone()));
+    context.values.extend(acl.chain(tag_values(&upload.tags)));
 }
 
 #[cfg(test)]
@@ -200,10 +229,12 @@ mod tests {
         let attempt = Attempt {
             version: Some("null"),
             tags: &tags,
-            ..Attempt::new("GetObject", &bucket, Some("k"))
+            ..Attempt::new("CopyObject", &bucket, Some("k"))
         };
-        let context = attempt.context(&head);
-        assert_eq!(context.permission, Some(Permission::GetObjectVersion));
+        let mut context = attempt.context(&head);
+        assert_eq!(context.permission, Some(Permission::PutObject));
+        let listing = Attempt::new("ListObjects", &bucket, None);
+        context.values.extend(listing.context(&head).values);
         for (key, value) in [
             (ConditionKey::Prefix, "a/b"),
             (ConditionKey::MaxKeys, "7"),

@@ -12,8 +12,9 @@ use s3s::{S3Error, S3ErrorCode, S3Response, S3Result};
 use crate::api::s3::call::{Call, OpenBucket, key, no_such_key, precondition_failed, time, version_id};
 use crate::api::s3::conditions::{Conditions, Unmet};
 use crate::api::s3::errors::{error, of_region, other};
-use crate::api::s3::headers::{http_date, is_header};
-use crate::api::s3::{checksums, conditions, lifecycle};
+use crate::api::s3::headers::{http_date, is_header, parse_date};
+use crate::api::s3::rewriting::EXPIRES_PARAMETER;
+use crate::api::s3::{checksums, conditions, copy, guard, lifecycle, tags};
 use crate::context::views::ObjectView;
 use crate::model::bucket::Versioning;
 use crate::model::ids::{Key, SubKey};
@@ -55,6 +56,8 @@ pub(super) fn present(
     let mut hidden = no_such_key();
     if is_by_id {
         headers.insert(header::ALLOW, HeaderValue::from_static("DELETE"));
+        let modified = http_date(&time(view.written.hlc.wall()));
+        add(&mut headers, "last-modified", modified.as_deref());
         let detail = "the specified method is not allowed against a delete marker";
         hidden = error(S3ErrorCode::MethodNotAllowed, detail);
     }
@@ -98,21 +101,22 @@ fn metadata(version: &ObjectVersion) -> (Option<Metadata>, Option<i32>) {
     )
 }
 
-/// Refuses an object that is not what the client wants. One that it has is told with `headers`.
-fn check_conditions(input: &GetObjectInput, view: &ObjectView, headers: &HeaderMap) -> Result<(), S3Error> {
-    let conditions = Conditions {
-        if_match: input.if_match.clone(),
-        if_none_match: input.if_none_match.clone(),
-        if_modified_since: input.if_modified_since.clone(),
-        if_unmodified_since: input.if_unmodified_since.clone(),
-    };
-    let checked = conditions.check(&view.version.etag, view.written.hlc.wall());
+/// Evaluates the preconditions of a read.
+///
+/// # Errors
+/// 412, or 304 with the validators and caching headers from `headers` (RFC 9110, section 15.4.5).
+pub(super) fn check_conditions(call: &Call, view: &ObjectView, headers: &HeaderMap) -> Result<(), S3Error> {
+    let checked = Conditions::of_target(call, &call.head.headers).check(view);
     checked.map_err(|unmet| match unmet {
         Unmet::Failed => precondition_failed(),
         Unmet::NotModified => {
-            let mut known = error(S3ErrorCode::NotModified, "the client has it");
-            known.set_headers(headers.clone());
-            known
+            let mut headers = headers.clone();
+            for name in ["content-disposition", "content-encoding", "content-language"] {
+                headers.remove(name);
+            }
+            let mut not_modified = error(S3ErrorCode::NotModified, "the object was not modified");
+            not_modified.set_headers(headers);
+            not_modified
         }
     })
 }
@@ -135,10 +139,9 @@ async fn read(call: &Call, mut input: GetObjectInput) -> Result<Reading, S3Error
         "x-amz-version-id",
         shown_id(&bucket, &view.id).as_deref(),
     );
-    check_conditions(&input, &view, &headers)?;
-    if !conditions::goes_on(&call.head.headers, &version.etag, written) {
-        input.range = None;
-    }
+    describe(call, version, &input, &mut headers)?;
+    check_conditions(call, &view, &headers)?;
+    input.range = conditions::range(call, &view);
     let range = range_of(version, &input)?;
     if let Some(range) = &range
         && !range.is_empty()
@@ -153,10 +156,9 @@ async fn read(call: &Call, mut input: GetObjectInput) -> Result<Reading, S3Error
     if input.part_number.is_some() && !version.part_sizes.is_empty() {
         headers.insert("x-amz-mp-parts-count", version.part_sizes.len().into());
     }
-    if !view.tags.is_empty() {
+    if !view.tags.is_empty() && tags::check_readable(call, (&bucket, &key), &view, id.is_some()).is_ok() {
         headers.insert("x-amz-tagging-count", view.tags.len().into());
     }
-    describe(version, &input, &mut headers)?;
     Ok(Reading {
         bucket,
         key,
@@ -185,7 +187,12 @@ fn add_checksum(version: &ObjectVersion, input: &GetObjectInput, headers: &mut H
 ///
 /// # Errors
 /// 400 where one cannot have what it is to have.
-fn describe(version: &ObjectVersion, input: &GetObjectInput, headers: &mut HeaderMap) -> Result<(), S3Error> {
+fn describe(
+    call: &Call,
+    version: &ObjectVersion,
+    input: &GetObjectInput,
+    headers: &mut HeaderMap,
+) -> Result<(), S3Error> {
     headers.insert(
         header::CONTENT_TYPE,
         HeaderValue::from_static(CONTENT_TYPE_DEFAULT),
@@ -195,7 +202,12 @@ fn describe(version: &ObjectVersion, input: &GetObjectInput, headers: &mut Heade
             headers.insert(name, value);
         }
     }
-    let expires = input.response_expires.as_ref().and_then(http_date);
+    let expires = guard::parameter(&call.head, EXPIRES_PARAMETER).map(|text| {
+        let date = parse_date(&text, copy::now(call));
+        date.as_ref()
+            .and_then(http_date)
+            .unwrap_or_else(|| text.into_owned())
+    });
     for (name, value) in [
         ("cache-control", &input.response_cache_control),
         ("content-disposition", &input.response_content_disposition),
@@ -316,27 +328,16 @@ pub(super) async fn head(call: &Call, input: HeadObjectInput) -> S3Result<S3Resp
 /// Both ask the same.
 fn as_get(input: HeadObjectInput) -> GetObjectInput {
     GetObjectInput {
-        bucket: input.bucket,
         checksum_mode: input.checksum_mode,
-        expected_bucket_owner: input.expected_bucket_owner,
-        if_match: input.if_match,
-        if_modified_since: input.if_modified_since,
-        if_none_match: input.if_none_match,
-        if_unmodified_since: input.if_unmodified_since,
         key: input.key,
         part_number: input.part_number,
-        range: input.range,
-        request_payer: input.request_payer,
         response_cache_control: input.response_cache_control,
         response_content_disposition: input.response_content_disposition,
         response_content_encoding: input.response_content_encoding,
         response_content_language: input.response_content_language,
         response_content_type: input.response_content_type,
-        response_expires: input.response_expires,
-        sse_customer_algorithm: input.sse_customer_algorithm,
-        sse_customer_key: input.sse_customer_key,
-        sse_customer_key_md5: input.sse_customer_key_md5,
         version_id: input.version_id,
+        ..GetObjectInput::default()
     }
 }
 

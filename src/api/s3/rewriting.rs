@@ -4,34 +4,49 @@
 use std::sync::Arc;
 
 use async_trait::async_trait;
-use axum::http::{Extensions, HeaderMap, HeaderValue, Method, Uri, header};
-use percent_encoding::utf8_percent_encode;
+use axum::http::{Extensions, HeaderMap, Method, Uri, header};
 use quick_xml::escape::escape;
-use s3s::dto::{Timestamp, TimestampFormat};
+use s3s::dto::{ETagCondition, Range, Timestamp, TimestampFormat};
 use s3s::route::S3Route;
 use s3s::{Body, HttpRequest, S3Request, S3Response, S3Result};
 
 use crate::api::s3::call::Call;
 use crate::api::s3::errors::internal;
-use crate::api::s3::headers::{header_text, with_two_digits};
-use crate::api::s3::listing::PLAIN;
 use crate::api::s3::objects::not_as_signed;
 use crate::api::s3::{forms, guard, library};
 use crate::model::limits;
 
-/// Headers that are dates to the library. To S3 the first one is any text.
-const DATES: [&str; 6] = [
-    "expires",
-    "if-modified-since",
-    "if-unmodified-since",
-    "x-amz-copy-source-if-modified-since",
-    "x-amz-copy-source-if-unmodified-since",
-    "x-amz-if-match-last-modified-time",
+/// Returns whether s3s can parse a value.
+type IsParsed = fn(&str) -> bool;
+
+/// Headers for which s3s rejects values that S3 accepts. Operations read them from the original
+/// request, so they can be withheld from s3s.
+const WITHHELD: [(&str, IsParsed); 12] = [
+    ("content-disposition", |_| true),
+    ("expires", is_date),
+    ("if-match", is_entity_tag),
+    ("if-modified-since", is_date),
+    ("if-none-match", is_entity_tag),
+    ("if-unmodified-since", is_date),
+    ("range", |value| Range::parse(value).is_ok()),
+    ("x-amz-copy-source-if-match", is_entity_tag),
+    ("x-amz-copy-source-if-modified-since", is_date),
+    ("x-amz-copy-source-if-none-match", is_entity_tag),
+    ("x-amz-copy-source-if-unmodified-since", is_date),
+    ("x-amz-if-match-last-modified-time", is_date),
 ];
-/// A parameter that is one.
-const DATE_PARAMETER: &str = "response-expires";
+/// A query parameter that is withheld for the same reason.
+pub(super) const EXPIRES_PARAMETER: &str = "response-expires";
 /// How text begins in which nothing has a meaning.
 const PLAIN_TEXT: &str = "<![CDATA[";
+
+fn is_date(value: &str) -> bool {
+    Timestamp::parse(TimestampFormat::HttpDate, value).is_ok()
+}
+
+fn is_entity_tag(value: &str) -> bool {
+    value.parse::<ETagCondition>().is_ok()
+}
 
 /// Takes over from the library where it has checked a signature.
 pub(super) struct Rewriting(pub(super) Arc<Call>);
@@ -40,10 +55,11 @@ pub(super) struct Rewriting(pub(super) Arc<Call>);
 impl S3Route for Rewriting {
     fn is_match(&self, _: &Method, _: &Uri, headers: &HeaderMap, _: &mut Extensions) -> bool {
         let call = &self.0;
-        let in_query = guard::parameter(&call.head, DATE_PARAMETER);
-        let dates = DATES.iter().filter_map(|name| header_text(headers, *name));
-        let is_read = |date: &str| Timestamp::parse(TimestampFormat::HttpDate, date).is_ok();
-        let are_read = dates.chain(in_query.as_deref()).all(is_read);
+        let mut values = WITHHELD
+            .iter()
+            .filter_map(|(name, is_parsed)| Some((headers.get(*name)?, is_parsed)));
+        let are_read = values.all(|(value, is_parsed)| value.to_str().is_ok_and(is_parsed))
+            && guard::parameter(&call.head, EXPIRES_PARAMETER).is_none_or(|value| is_date(&value));
         // What a form says is in its fields, which the library has read by now.
         !forms::is_form(&call.head) && (!are_read || call.document.get().is_some())
     }
@@ -64,13 +80,8 @@ impl S3Route for Rewriting {
             body = Body::from(document.clone());
         }
         headers.remove(header::AUTHORIZATION);
-        // Whoever keeps it looks at what the client has sent.
-        headers.remove(header::EXPIRES);
-        for name in DATES {
-            let date = header_text(&headers, name).map(with_two_digits);
-            if let Some(date) = date.and_then(|date| HeaderValue::from_str(&date).ok()) {
-                headers.insert(name, date);
-            }
+        for (name, _) in WITHHELD {
+            headers.remove(name);
         }
         let mut again = HttpRequest::new(body);
         *again.method_mut() = request.method;
@@ -91,25 +102,16 @@ impl S3Route for Rewriting {
     }
 }
 
-/// An address that proves nothing, with a date that the library can read.
+/// Returns the URI without its signature and without [`EXPIRES_PARAMETER`].
 fn without_signature(address: &Uri) -> Uri {
     let Some(query) = address.query() else {
         return address.clone();
     };
-    let pairs = query.split('&').filter_map(|pair| {
-        let (name, value) = pair.split_once('=').unwrap_or((pair, ""));
-        match &*guard::decoded(name) {
-            "X-Amz-Signature" => None,
-            DATE_PARAMETER => {
-                let date = guard::decoded(value);
-                let date = with_two_digits(&date);
-                Some(format!("{name}={}", utf8_percent_encode(&date, PLAIN)))
-            }
-            _ => Some(pair.to_owned()),
-        }
+    let pairs = query.split('&').filter(|pair| {
+        let name = pair.split('=').next().unwrap_or_default();
+        !["X-Amz-Signature", EXPIRES_PARAMETER].contains(&&*guard::decoded(name))
     });
     let query = pairs.collect::<Vec<_>>().join("&");
-    // One that has become too long is refused for its signature.
     let unsigned = format!("{}?{query}", address.path()).parse::<Uri>();
     unsigned.unwrap_or_else(|_| address.clone())
 }
@@ -193,7 +195,7 @@ mod tests {
             ("/b/k?X-Amz-Signature=0", "/b/k?"),
             (
                 "/b/%61?a&X-Amz-Signatur%65=0&response-expires=Fri%2C+1+Sep",
-                "/b/%61?a&response-expires=Fri%2C%2001%20Sep",
+                "/b/%61?a",
             ),
         ] {
             let unsigned = without_signature(&address.parse().unwrap());

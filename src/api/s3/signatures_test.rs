@@ -150,7 +150,11 @@ async fn a_form_may_be_signed_as_of_old_and_names_its_file() {
     let (guarded, admin) = guarded_buckets(&["photos"]).await;
     let (node, (id, secret)) = (&guarded.server.node, admin.split_once('.').unwrap());
     let until = time_text(SystemTime::now() + Duration::from_secs(60));
-    let conditions = json!([["starts-with", "$key", "up/a"], ["starts-with", "$tagging", ""]]);
+    let conditions = json!([
+        {"bucket": "photos"},
+        ["starts-with", "$key", "up/a"],
+        ["starts-with", "$tagging", ""],
+    ]);
     let policy = STANDARD.encode(json!({"expiration": until, "conditions": conditions}).to_string());
     let key = hmac::Key::new(hmac::HMAC_SHA1_FOR_LEGACY_USE_ONLY, secret.as_bytes());
     let signature = STANDARD.encode(hmac::sign(&key, policy.as_bytes()));

@@ -9,7 +9,7 @@ use s3s::{S3Error, S3ErrorCode, S3Response, S3Result};
 use crate::api::s3::call::{Call, OpenBucket, key, no_such_key, version_id};
 use crate::api::s3::errors::error;
 use crate::api::s3::guard::decoded;
-use crate::api::s3::permissions::Attempt;
+use crate::api::s3::permissions::{Attempt, permission};
 use crate::api::s3::reading;
 use crate::context::views::ObjectView;
 use crate::model::ids::Key;
@@ -81,7 +81,7 @@ pub(super) fn in_header(text: Option<&str>) -> Result<Vec<(String, String)>, S3E
 ///
 /// # Errors
 /// 403.
-pub(super) async fn check_new(
+pub(super) fn check_new(
     call: &Call,
     (bucket, key): (&OpenBucket, &Key),
     tags: &[(String, String)],
@@ -89,12 +89,26 @@ pub(super) async fn check_new(
     if tags.is_empty() {
         return Ok(());
     }
-    let tagging = Attempt {
-        tags,
-        besides: Some(Permission::PutObjectTagging),
-        ..Attempt::new("PutObject", &bucket.name, Some(key.as_str()))
-    };
-    call.allow(&tagging).await.map(drop)
+    call.require(
+        Permission::PutObjectTagging,
+        (&bucket.name, Some(key)),
+        &bucket.context,
+    )
+}
+
+/// Checks that the caller may read the tags of a version that it has already been allowed to read.
+///
+/// # Errors
+/// 403.
+pub(super) fn check_readable(
+    call: &Call,
+    (bucket, key): (&OpenBucket, &Key),
+    view: &ObjectView,
+    is_by_id: bool,
+) -> Result<(), S3Error> {
+    let mut context = bucket.context.clone();
+    context.permission = Some(permission("GetObjectTagging", is_by_id));
+    call.check_found(&context, (&bucket.name, key), view)
 }
 
 /// The version that whoever asks means.

@@ -44,6 +44,15 @@ pub enum ConditionKey {
 }
 
 impl ConditionKey {
+    /// Returns whether the key describes the tags or the ACL that a write gives an object.
+    #[must_use]
+    pub fn describes_new_object(&self) -> bool {
+        matches!(
+            self,
+            Self::Acl | Self::RequestObjectTagKeys | Self::RequestObjectTag(_)
+        )
+    }
+
     /// The key of a name, in which letters may be large or small, and how operators begin that can compare it: with others nothing would ever
     /// fit.
     fn parse(name: &str) -> Option<(Self, &'static str)> {
@@ -165,6 +174,10 @@ impl Condition {
     /// See [`Policy::looks_at_tags`](crate::model::policy::Policy::looks_at_tags).
     pub(super) fn looks_at_tags(&self) -> bool {
         matches!(self.key, ConditionKey::ExistingObjectTag(_))
+    }
+
+    pub(super) fn checks_new_object(&self) -> bool {
+        self.key.describes_new_object()
     }
 
     /// Whether it holds for some alone, whatever everybody else may say of himself.

@@ -303,6 +303,13 @@ impl Policy {
         conditions.any(Condition::looks_at_tags)
     }
 
+    /// Returns whether a condition checks the tags or the ACL that a write gives an object.
+    #[must_use]
+    pub fn checks_new_object(&self) -> bool {
+        let mut conditions = self.statements.iter().flat_map(|statement| &statement.conditions);
+        conditions.any(Condition::checks_new_object)
+    }
+
     /// Whether it lets everybody do something.
     #[must_use]
     pub fn is_public(&self) -> bool {

@@ -201,10 +201,5 @@ fn value(content: &change::Content) -> Response<Body> {
     // What other regions accepted as a content type may be more than this node's HTTP library sends.
     let content_type =
         HeaderValue::from_str(&content.content_type).unwrap_or(HeaderValue::from_static(BYTES));
-    let mut response = answer::raw(StatusCode::OK, content_type, content.payload.clone());
-    response.headers_mut().insert(
-        header::X_CONTENT_TYPE_OPTIONS,
-        HeaderValue::from_static("nosniff"),
-    );
-    response
+    answer::raw(StatusCode::OK, content_type, content.payload.clone())
 }

@@ -139,3 +139,22 @@ async fn a_write_that_is_not_answered_in_time_may_still_be_made() {
         );
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_stored_page_is_served_in_a_sandbox() {
+    let server = TestServer::start().await;
+    for content_type in ["text/html", "image/svg+xml"] {
+        let headers = [("content-type", content_type)];
+        let put = server.send("PUT /v1/data/shop/registers/k", &headers, "<script>");
+        put.await.expect(204);
+        for path in [
+            "data/shop/registers/k",
+            "data/shop/registers",
+            "cluster/conflicts",
+        ] {
+            let got = server.call(&format!("GET /v1/{path}")).await.expect(200);
+            assert_eq!(got.header("content-security-policy"), "sandbox", "{path}");
+            assert_eq!(got.header("x-content-type-options"), "nosniff", "{path}");
+        }
+    }
+}

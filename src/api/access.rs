@@ -14,10 +14,13 @@ use tokio::time::{Instant, timeout_at};
 
 use crate::api::endpoints::{Endpoint, Found, Handler};
 use crate::api::problem::{Code, Problem};
+use crate::api::server::Owner;
+use crate::api::v1::data::errors;
 use crate::api::{Api, headers, path};
 use crate::auth::AuthKey;
 use crate::context::NodeContext;
 use crate::context::key_usage::{KeyUsage, TooManyRequests, count_request};
+use crate::context::policies::PolicyBudget;
 use crate::model::access::{AccessKeyId, Grant, Principal, Resource, Role};
 use crate::model::ids::Namespace;
 use crate::model::limits;
@@ -29,8 +32,17 @@ use crate::ports::clock::Clock as _;
 pub(crate) struct Caller {
     pub(crate) principal: Principal,
     pub(crate) grant: Grant,
-    /// What is used of this node with the key; none without one.
+    /// The accounting of the access key or of anonymous clients. `None` for operators and probes.
     pub(crate) usage: Option<Arc<KeyUsage>>,
+}
+
+/// Returns the owner that connections of a client are counted for.
+pub(crate) fn connection_owner(principal: Principal, usage: Option<&Arc<KeyUsage>>) -> Owner {
+    match (principal, usage.and_then(|usage| usage.share())) {
+        (Principal::Key(_), Some(share)) => Owner(Arc::as_ptr(share).addr()),
+        (Principal::Operator, _) => Owner::OPERATOR,
+        _ => Owner::ANONYMOUS,
+    }
 }
 
 /// Finds out who asks and which namespace they mean, if the path names one, and refuses what they may not do. `asker` is a stranger at
@@ -152,8 +164,11 @@ pub(crate) fn check_policies(
         resource: Resource::Cluster,
         key: None,
     };
-    let (principal, grant) = (caller.principal, Some(&caller.grant));
-    if api.region.context().allows(principal, grant, &asked, &context) {
+    let (node, who) = (api.region.context(), (caller.principal, Some(&caller.grant)));
+    let allowed = node.evaluate(&PolicyBudget::default(), who, &context, |asker| {
+        node.may(asker, &asked)
+    });
+    if allowed.map_err(errors::problem)? {
         return Ok(Some(context));
     }
     let detail = format!("the policy of the key does not allow {permission}: ask an admin for another one");
@@ -271,7 +286,7 @@ pub(super) fn stranger(api: &Api, headers: &HeaderMap) -> Result<Caller, Problem
     Ok(Caller {
         principal: Principal::Stranger,
         grant: Grant::of(role),
-        usage: None,
+        usage: Some(Arc::clone(&access.strangers_usage)),
     })
 }
 

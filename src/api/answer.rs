@@ -8,6 +8,7 @@ use serde::Serialize;
 use crate::api::Api;
 use crate::api::headers::ATOLL_REGION;
 use crate::api::problem::Problem;
+use crate::api::server::CountedResponse;
 use crate::api::v1::data::errors;
 use crate::context::admissions::Admission;
 use crate::model::ids::RegionId;
@@ -55,7 +56,8 @@ pub(crate) async fn counted(
     if length <= limits::SMALL_ANSWER_BYTES_MAX as u64 {
         return Ok(response);
     }
-    let (parts, body) = response.into_parts();
+    let (mut parts, body) = response.into_parts();
+    parts.extensions.insert(CountedResponse);
     let bytes = axum::body::to_bytes(body, usize::MAX).await;
     let bytes = bytes.map_err(|_| Problem::internal())?;
     let counted = admission.count_answer(bytes).map_err(errors::problem)?;

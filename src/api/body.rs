@@ -26,9 +26,10 @@ const GROWTH: usize = 8;
 pub(crate) struct RequestBody {
     stream: Body,
     announced_bytes: Option<u64>,
-    timeout: Duration,
-    /// When somebody began to read it.
-    begun: Option<Instant>,
+    /// How much longer the client may keep the server waiting. Received bytes add to it.
+    credit: Duration,
+    /// Total time spent waiting for the client.
+    waited: Duration,
     /// What has been read of it.
     arrived_bytes: u64,
     /// The client has stalled: reading on would only wait.
@@ -43,12 +44,12 @@ impl RequestBody {
     pub(crate) fn new(stream: Body, timeout: Duration) -> Self {
         Self {
             announced_bytes: stream.size_hint().exact(),
-            begun: None,
+            waited: Duration::ZERO,
             arrived_bytes: 0,
             stalls: false,
             finished: stream.is_end_stream(),
             stream,
-            timeout,
+            credit: timeout,
         }
     }
 
@@ -92,6 +93,9 @@ impl RequestBody {
             collected.extend_from_slice(&std::mem::take(&mut first));
             collected.extend_from_slice(&data);
         }
+        if collected.len() > limits::THROTTLED_BODY_BYTES_MIN {
+            admission.throttle().await;
+        }
         Ok(if collected.is_empty() {
             first
         } else {
@@ -104,15 +108,24 @@ impl RequestBody {
     /// # Errors
     /// 408 when the body is too slow, 400 when it ends early.
     pub(crate) async fn piece(&mut self, what: &str) -> Result<Option<Bytes>, Problem> {
-        let begun = *self.begun.get_or_insert_with(Instant::now);
-        let earned = self.arrived_bytes * 1000 / limits::CLIENT_BYTES_PER_SECOND_MIN;
-        let deadline = begun + self.timeout + Duration::from_millis(earned);
-        let Ok(data) = timeout_at(deadline, self.next_data(what)).await else {
+        if self.finished {
+            return Ok(None);
+        }
+        let begun = Instant::now();
+        let data = timeout_at(begun + self.credit, self.next_data(what)).await;
+        let waited = begun.elapsed();
+        self.waited += waited;
+        let Ok(data) = data else {
             self.stalls = true;
-            return Err(too_slow(what, self.arrived_bytes, begun.elapsed()));
+            return Err(too_slow(what, self.arrived_bytes, self.waited));
         };
         let data = data?;
-        self.arrived_bytes += data.as_ref().map_or(0, Bytes::len) as u64;
+        let bytes = data.as_ref().map_or(0, Bytes::len) as u64;
+        self.arrived_bytes += bytes;
+        // The cap keeps a fast start from paying for a long stall.
+        let earned = Duration::from_micros(bytes * 1_000_000 / limits::CLIENT_BYTES_PER_SECOND_MIN);
+        let credit = self.credit.saturating_sub(waited) + earned;
+        self.credit = credit.min(Duration::from_millis(limits::BODY_READ_MS_MAX));
         Ok(data)
     }
 
@@ -265,6 +278,16 @@ mod tests {
         let pieces = Body::from_stream(pieces);
         let mut body = RequestBody::new(pieces, Duration::from_millis(100));
         assert_eq!(read(&mut body, 1 << 20).await.unwrap().len(), 2 * PIECE);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_fast_start_does_not_pay_for_a_long_stall() {
+        use futures_util::{StreamExt as _, stream};
+        let start = stream::iter([Ok::<_, std::io::Error>(Bytes::from(vec![b'x'; 4 << 20]))]);
+        let mut body = body(Body::from_stream(start.chain(stream::pending())));
+        let begun = Instant::now();
+        assert!(read(&mut body, 8 << 20).await.is_err());
+        assert_eq!(begun.elapsed(), Duration::from_millis(limits::BODY_READ_MS_MAX));
     }
 
     #[tokio::test]

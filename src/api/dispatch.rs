@@ -20,14 +20,14 @@ use tracing::Instrument as _;
 
 use crate::api::audit::{self, Audited};
 use crate::api::body::RequestBody;
-use crate::api::endpoints::{self, Endpoint, Found, Handler, Verb};
+use crate::api::endpoints::{self, Found, Handler, Verb};
 use crate::api::headers::ATOLL_REGION;
 use crate::api::http_request::{self, HttpRequest};
 use crate::api::problem::{Code, Problem};
 use crate::api::query::Query;
 use crate::api::v1::data::{self, errors};
-use crate::api::{Api, ObservedRequest, RequestKind, access, answer, traces};
-use crate::context::admissions::Admissions;
+use crate::api::{Api, ObservedRequest, RequestKind, access, answer, server, traces};
+use crate::context::admissions::{Admission, Admissions};
 use crate::model::access::{AccessKeyId, Principal};
 use crate::model::session::Consistency;
 use crate::model::trace::TraceContext;
@@ -153,6 +153,10 @@ async fn run(
     let checked = access::check(api, &found, &parts.headers, &mut asker).await;
     *audited = audit::of_endpoint(api, &found, parts, asker, routed.trace);
     let (caller, namespace) = checked?;
+    if !matches!(endpoint.handler, Handler::Probe(_)) {
+        let owner = access::connection_owner(caller.principal, caller.usage.as_ref());
+        server::claim_connection(&parts.extensions, owner)?;
+    }
     let came = (&parts.headers, &parts.extensions);
     let context = access::check_policies(api, endpoint, &caller, came)?;
     // Probes are answered whatever they say.
@@ -181,7 +185,7 @@ async fn run(
     };
     match endpoint.handler {
         Handler::Probe(handle) | Handler::Operators(_, handle) | Handler::Admins(_, handle) => {
-            let read = read_short(endpoint, body).await?;
+            let (read, _admission) = read_short(api, &http, body).await?;
             let http = HttpRequest { body: &read, ..http };
             handle(api, &http).await.map(answer::uncached)
         }
@@ -189,14 +193,23 @@ async fn run(
     }
 }
 
-/// The body of a request that is answered however much there is to do, if it takes one: it is short, and takes nobody's place.
-async fn read_short(endpoint: &Endpoint, body: &mut RequestBody) -> Result<Bytes, Problem> {
-    let Some(payload) = endpoint.payload else {
-        return Ok(Bytes::new());
+/// Reads the body of an administrative request, if it has one. Only tenants need an admission for
+/// it, so that administrators of the cluster are served under any load.
+async fn read_short(
+    api: &Api,
+    http: &HttpRequest<'_>,
+    body: &mut RequestBody,
+) -> Result<(Bytes, Option<Admission>), Problem> {
+    let Some(payload) = http.endpoint.payload else {
+        return Ok((Bytes::new(), None));
     };
-    let admission = Admissions::default().admit(0, None);
+    let admission = match http.caller.grant.tenant {
+        Some(_) => api.region.admit(0, http.caller.usage.as_ref()),
+        None => Admissions::default().admit(0, None),
+    };
     let admission = admission.map_err(errors::problem)?;
-    body.read(&admission, payload.what, payload.bytes_max).await
+    let read = body.read(&admission, payload.what, payload.bytes_max).await?;
+    Ok((read, Some(admission)))
 }
 
 fn method_not_allowed(method: &Method, path: &str) -> Problem {

@@ -8,9 +8,11 @@ use bytes::Bytes;
 use crate::api::Api;
 use crate::api::access::Caller;
 use crate::api::endpoints::{Endpoint, Verb};
-use crate::api::problem::{Code, Problem};
+use crate::api::problem::Problem;
 use crate::api::query::Query;
+use crate::api::v1::data::errors;
 use crate::context::admissions::Admission;
+use crate::context::policies::PolicyBudget;
 use crate::model::ids::Namespace;
 use crate::model::policy::RequestContext;
 use crate::model::request::{Action, Request};
@@ -67,10 +69,9 @@ impl<'a> HttpRequest<'a> {
             ..Request::new(namespace, action)
         };
         // What their role forbids was refused before anything was read.
-        if self.context.is_some()
-            && let Some(objection) = api.region.context().objection(&request)
-        {
-            return Err(Problem::new(Code::Forbidden, objection));
+        if self.context.is_some() {
+            let authorized = api.region.context().authorize(&request, &PolicyBudget::default());
+            authorized.map_err(errors::problem)?;
         }
         Ok(request)
     }

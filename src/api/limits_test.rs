@@ -10,7 +10,7 @@ use crate::api::test_client::{REGIONS, TestServer};
 use crate::context::access::AccessRules;
 use crate::context::admissions::NotAdmitted;
 use crate::context::errors::RegionError;
-use crate::context::key_usage::KeyPlace;
+use crate::context::pools::{Queue, ShareKind};
 use crate::model::access::{Principal, Role};
 use crate::model::ids::Namespace;
 use crate::model::limits;
@@ -155,7 +155,8 @@ async fn a_client_that_hangs_leaves_most_of_the_node_to_the_others() {
     node.send(&key, get).await.expect(404);
     let context = node.server.node.context();
     let usage = context.access.usage(Principal::Key(id_of(&key))).unwrap();
-    let hanging: Vec<_> = std::iter::from_fn(|| KeyPlace::take(context, &usage).ok()).collect();
+    let hanging: Vec<_> =
+        std::iter::from_fn(|| node.server.node.region().admit(0, Some(&usage)).ok()).collect();
     assert_eq!(hanging.len(), limits::ADMITTED_REQUESTS_MAX / 4);
     let answer = node.send(&key, PUT).await;
     answer.problem_saying(503, "overloaded", "made with this key");
@@ -193,9 +194,12 @@ async fn all_keys_of_a_tenant_together_hold_no_more_of_a_node_than_one() {
     let context = node.server.node.context();
     let usages = keys.iter().map(|key| Principal::Key(id_of(key)));
     let usages: Vec<_> = usages.map(|key| context.access.usage(key).unwrap()).collect();
-    let places = usages.iter().cycle().map(|usage| KeyPlace::take(context, usage));
+    let places = usages
+        .iter()
+        .cycle()
+        .map(|usage| node.server.node.region().admit(0, Some(usage)));
     let hanging: Vec<_> = places.map_while(Result::ok).collect();
-    assert_eq!(hanging.len(), limits::KEY_REQUESTS_MAX);
+    assert_eq!(hanging.len(), limits::ADMITTED_REQUESTS_MAX / 4);
     let answer = node.send(&keys[1], PUT).await;
     answer.problem_saying(503, "overloaded", "made with keys of your tenant");
     let list = "GET /v1/cluster/keys";
@@ -218,17 +222,17 @@ async fn slow_clients_of_a_tenant_leave_most_of_the_memory_to_the_others() {
         let usage = region.context().access.usage(Principal::Key(id_of(key)));
         region.admit(0, usage.as_ref()).unwrap()
     };
-    let (sending, reading) = (admit(&acme), admit(&acme));
-    let half = limits::TENANT_BYTES_MAX / 2;
-    sending.count_body(half).unwrap();
-    let answer = reading.count_answer(vec![0; half].into()).unwrap();
-    drop(reading);
-    let refused = admit(&acme).count_body(1).unwrap_err();
+    let (sending, large) = (admit(&acme), limits::ADMITTED_BYTES_MAX / 16 * 3);
+    sending.count_body(large).unwrap();
+    let response = admit(&acme).count_answer(vec![0; large].into()).unwrap();
+    let more = limits::BATCH_BODY_BYTES_MAX;
+    let refused = admit(&acme).count_body(more).unwrap_err();
     assert!(matches!(refused, RegionError::Overloaded(_)), "{refused}");
-    admit(&other).count_body(half).unwrap();
-    drop((sending, answer));
-    admit(&acme).count_body(2 * half).unwrap();
-    admit(&acme).count_body(2 * half).unwrap();
+    assert!(admit(&acme).count_answer(vec![0; more].into()).is_err());
+    admit(&acme).count_body(1).unwrap();
+    admit(&other).count_body(large).unwrap();
+    drop((sending, response));
+    admit(&acme).count_body(large).unwrap();
 }
 
 #[tokio::test(start_paused = true)]
@@ -242,8 +246,8 @@ async fn lists_of_a_tenant_do_not_put_themselves_in_front_of_those_of_others() {
     let usage = region.context().access.usage(Principal::Key(id_of(&acme)));
     let admission = region.admit(0, usage.as_ref()).unwrap();
     let mut turns = Vec::new();
-    for _ in 0..limits::TENANT_SCANS_MAX {
-        turns.push(admission.scan_turn().await.unwrap());
+    for _ in 0..ShareKind::Tenant.of(limits::SCANS_MAX) {
+        turns.push(admission.acquire(Queue::Scans).await);
     }
     let list = "GET /v1/data/shop/registers";
     let headers = [("Atoll-Timeout-Ms", "20")];
@@ -252,4 +256,54 @@ async fn lists_of_a_tenant_do_not_put_themselves_in_front_of_those_of_others() {
     node.send(&other, list).await.expect(200);
     drop(turns);
     node.send(&acme, list).await.expect(200);
+}
+
+/// Creates a key in the tenant `acme` whose policy has `count` patterns that match slowly.
+async fn key_with_expensive_policy(node: &Guarded, prefix: &str, count: usize) -> String {
+    let patterns = vec![format!("arn:atoll:::{prefix}b"); count];
+    let statements = json!([
+        {"Effect": "Allow", "Action": "*", "Resource": "*"},
+        {"Effect": "Deny", "Action": "*", "Resource": patterns},
+    ]);
+    let body = json!({"policy": {"Version": "2012-10-17", "Statement": statements}}).to_string();
+    let target = "POST /v1/cluster/keys?name=slow&role=writer&tenant=acme";
+    let created = node
+        .send_body(&node.login, target, &[], &body)
+        .await
+        .expect(201)
+        .json();
+    let field = |name: &str| created[name].as_str().unwrap().to_owned();
+    format!("{}.{}", field("id"), field("secret"))
+}
+
+#[tokio::test(start_paused = true)]
+async fn expensive_policies_use_a_bounded_share_of_cpu_time() {
+    let node = Guarded::start(None).await;
+    let key = key_with_expensive_policy(&node, &format!("shop/*{}", "a".repeat(500)), 4).await;
+    let other = node.key("role=writer&tenant=other").await;
+    let expensive = format!("PUT /v1/data/shop/registers/{}", "a".repeat(1000));
+    let mut served = 0;
+    while node.send(&key, &expensive).await.status == 204 {
+        served += 1;
+        assert!(served < 40, "policy evaluation is not limited");
+    }
+    let rejected = node.send(&key, &expensive).await;
+    rejected.problem_saying(503, "overloaded", "CPU time");
+    node.send(&key, PUT).await.expect(204);
+    node.send(&other, &expensive).await.expect(204);
+    tokio::time::advance(Duration::from_secs(1)).await;
+    node.send(&key, &expensive).await.expect(204);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_listing_of_namespaces_has_one_policy_budget() {
+    let node = Guarded::start(None).await;
+    let key = key_with_expensive_policy(&node, &format!("*{}", "a".repeat(25)), 400).await;
+    for number in 0..40 {
+        let target = format!("PUT /v1/data/acme%2F{}{number:02}/registers/k", "a".repeat(60));
+        node.send(&node.login, &target).await.expect(204);
+    }
+    let listed = node.send(&key, "GET /v1/data").await.expect(200).json();
+    let count = listed["namespaces"].as_array().unwrap().len();
+    assert!((1..40).contains(&count), "{count}");
 }

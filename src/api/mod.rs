@@ -54,7 +54,6 @@ use axum::extract::Request;
 use axum::http::{HeaderValue, Response};
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
-use tokio::sync::Semaphore;
 use tower::Service;
 
 use crate::context::tracer::Tracer;
@@ -128,8 +127,6 @@ pub(crate) struct Api {
     region_header: HeaderValue,
     /// The OpenAPI document.
     document: Bytes,
-    /// Over S3, in KiB.
-    room_for_forms: Semaphore,
 }
 
 /// The whole surface over one region. It answers every path by itself, so nothing can be merged into it.
@@ -152,7 +149,6 @@ impl Surface {
             settings,
             region_header,
             document: openapi::DOCUMENT.clone(),
-            room_for_forms: Semaphore::new(limits::S3_FORMS_BYTES_MAX / 1024),
         }))
     }
 }

@@ -1,7 +1,5 @@
 //! Tests of what only a real connection shows: bodies that nobody reads, and paths before any parsing.
 
-use std::time::Duration;
-
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tower::ServiceExt as _;
 
@@ -16,11 +14,7 @@ async fn over_a_socket(request: &[&[u8]]) -> String {
     let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();
     let surface = TestServer::start().await.node.surface();
-    let limits = ConnectionLimits {
-        all: 10,
-        per_address: 10,
-        idle: Duration::from_secs(75),
-    };
+    let limits = ConnectionLimits::for_test(10);
     let _server = Server::start(listener, limits, None, move |request| {
         let answering = surface.clone().oneshot(request);
         async move { answering.await.unwrap_or_else(|never| match never {}) }

@@ -1,7 +1,5 @@
 //! A node for unit tests: an HTTP server on a free port that answers what a test says.
 
-use std::time::Duration;
-
 use axum::Router;
 use axum::body::Body;
 use axum::http::Request;
@@ -28,11 +26,7 @@ pub(crate) async fn start_https(router: Router, certificate: &TestCertificate) -
     let url = format!("https://{}", listener.local_addr().unwrap())
         .parse()
         .unwrap();
-    let limits = ConnectionLimits {
-        all: 100,
-        per_address: 100,
-        idle: Duration::from_secs(75),
-    };
+    let limits = ConnectionLimits::for_test(100);
     let tls = Some(certificate.served().server_config());
     // It goes on without what would stop it.
     Server::start(listener, limits, tls, move |request: Request<Body>| {

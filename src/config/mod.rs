@@ -36,6 +36,6 @@ pub use error::{ConfigError, Mistake};
 pub use host_port::HostPort;
 pub use link::{Direction, LinkShape};
 pub use options::{
-    ClockOptions, HttpOptions, HttpsOptions, ObjectsOptions, ReplicationOptions, StorageOptions,
+    ClockOptions, HttpOptions, HttpsOptions, ObjectsOptions, ProxyOptions, ReplicationOptions, StorageOptions,
 };
 pub use types::{ClusterConfig, NodeConfig, RegionConfig};

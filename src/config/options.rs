@@ -14,6 +14,7 @@ use super::source::{Source, Table};
 use crate::model::access::Role;
 use crate::model::health::HealthThresholds;
 use crate::model::limits;
+use crate::model::network::IpNetwork;
 use crate::model::rate_limit::RateLimit;
 
 const MIB: u64 = 1024 * 1024;
@@ -135,8 +136,8 @@ pub struct HttpOptions {
     /// [`limits::ADMITTED_REQUESTS_MAX`] could only be idle.
     pub max_connections: usize,
     /// `max_connections_per_address`, default 6144, 1 to 1 000 000: how many of them one address may have (of IPv6, one network of
-    /// 64 bits). A balancer in front has those of all its clients, so it is most of them; the rest is for whoever else must get
-    /// in. Less where nodes are reached without one.
+    /// 64 bits). The default is high because a load balancer that is not in `[proxy] trusted` counts
+    /// as one address.
     pub max_connections_per_address: usize,
     /// `idle_timeout_ms`, default 75 000, 1000 to 3 600 000: how long a connection may stand without a request. Longer than
     /// balancers keep theirs (60 s is common), so that they close it and not the node, which may be about to get a request.
@@ -186,6 +187,15 @@ impl Default for HttpsOptions {
             key: "https.key".into(),
         }
     }
+}
+
+/// `[proxy]`: load balancers in front of the nodes.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub struct ProxyOptions {
+    /// `trusted`, default empty: addresses and networks that may report the client's address with
+    /// the PROXY protocol or `X-Forwarded-For`.
+    pub trusted: Vec<IpNetwork>,
 }
 
 /// `[auth]`: who may use the nodes.

@@ -90,6 +90,7 @@ impl Source<'_> {
             storage: self.table("storage", &raw.storage, StorageOptions::read)?,
             http: self.table("http", &raw.http, HttpOptions::read)?,
             https: raw.https.clone(),
+            proxy: raw.proxy.clone(),
             links: self.links(&raw.link, &regions)?,
             health: self.table("health", &raw.health, read_health)?,
             auth: self.auth(&raw.auth)?,

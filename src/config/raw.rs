@@ -9,7 +9,7 @@ use serde::Deserialize;
 use toml::Spanned;
 
 use super::link::{Bandwidth, Milliseconds, Percent};
-use super::options::HttpsOptions;
+use super::options::{HttpsOptions, ProxyOptions};
 
 /// A table that has only numbers: who reads it knows their names.
 pub(super) type RawTable = BTreeMap<Spanned<String>, Spanned<i64>>;
@@ -34,6 +34,8 @@ pub(super) struct RawCluster {
     #[serde(default)]
     pub(super) http: RawTable,
     pub(super) https: Option<HttpsOptions>,
+    #[serde(default)]
+    pub(super) proxy: ProxyOptions,
     #[serde(default)]
     pub(super) health: RawTable,
     #[serde(default)]

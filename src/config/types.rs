@@ -10,8 +10,8 @@ use super::error::ConfigError;
 use super::host_port::HostPort;
 use super::link::{Direction, LinkShape};
 use super::options::{
-    AuditOptions, AuthOptions, ClockOptions, HttpOptions, HttpsOptions, ObjectsOptions, ReplicationOptions,
-    StorageOptions,
+    AuditOptions, AuthOptions, ClockOptions, HttpOptions, HttpsOptions, ObjectsOptions, ProxyOptions,
+    ReplicationOptions, StorageOptions,
 };
 use crate::model::agreement::factor::ReplicationFactor;
 use crate::model::health::HealthThresholds;
@@ -34,6 +34,8 @@ pub struct ClusterConfig {
     pub http: HttpOptions,
     /// `[https]`; without it clients get plain HTTP.
     pub https: Option<HttpsOptions>,
+    /// `[proxy]`.
+    pub proxy: ProxyOptions,
     /// `[health]`.
     pub health: HealthThresholds,
     /// `[auth]`.

@@ -119,7 +119,7 @@ pub struct AccessCatalog {
     /// A key was made or changed.
     pub changed: Notify,
     /// What all together use of this node who show no key.
-    pub strangers_usage: KeyUsage,
+    pub strangers_usage: Arc<KeyUsage>,
     breaches: Arc<Breaches>,
     keys: RwLock<BTreeMap<AccessKeyId, KnownKey>>,
     /// Of all that have ever had a key.
@@ -138,10 +138,10 @@ impl AccessCatalog {
         breaches: Arc<Breaches>,
     ) -> Result<Self, ReadError> {
         let catalog = Self {
+            strangers_usage: Arc::new(KeyUsage::of_anonymous(rules.auth_key.is_some())),
             rules,
             begun,
             changed: Notify::new(),
-            strangers_usage: KeyUsage::default(),
             breaches,
             keys: RwLock::default(),
             tenants: Mutex::default(),
@@ -304,12 +304,22 @@ impl AccessCatalog {
         Some((holder, secrets))
     }
 
-    /// What is used of this node with the key of a request that another node passes on. None where it has none, or one that is not known here.
+    /// Returns the accounting for a principal, or `None` for operators and the store itself. A key
+    /// that this node does not know yet counts as anonymous.
     pub fn usage(&self, principal: Principal) -> Option<Arc<KeyUsage>> {
-        let Principal::Key(id) = principal else {
-            return None;
+        let of_key = match principal {
+            Principal::Store | Principal::Operator => return None,
+            Principal::Stranger => None,
+            Principal::Key(id) => self.keys.read().get(&id).and_then(|known| known.usage.clone()),
         };
-        self.keys.read().get(&id)?.usage.clone()
+        of_key.or_else(|| Some(Arc::clone(&self.strangers_usage)))
+    }
+
+    /// Throttles expensive work for a client that has not been authenticated.
+    pub async fn throttle_anonymous(&self) {
+        if let Some(share) = self.strangers_usage.share() {
+            share.throttle().await;
+        }
     }
 
     /// What is used of this node with all keys of a tenant.

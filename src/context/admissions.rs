@@ -6,15 +6,11 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
-use tokio::sync::OwnedSemaphorePermit;
 
 use crate::context::counts::Counter;
 use crate::context::errors::RegionError;
-use crate::context::key_usage::{KeyPlace, TenantUsage};
+use crate::context::pools::{Budget, Permit, Queue, Share, ShareKind};
 use crate::context::tracer::WriteTrace;
-use crate::model::limits;
-
-const MUCH_OF_TENANT: &str = "as many bytes of requests and answers of your tenant in memory as it may";
 
 /// Why a request was not admitted, or not answered.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -70,9 +66,7 @@ pub struct Admissions {
 /// What is under way now, and what was refused since the start.
 #[derive(Debug, Default)]
 struct UnderWay {
-    requests: AtomicUsize,
-    body_bytes: AtomicUsize,
-    answer_bytes: AtomicUsize,
+    node: Share,
     refused: [Counter; NotAdmitted::ALL.len()],
 }
 
@@ -82,25 +76,48 @@ impl UnderWay {
         RegionError::unavailable(reason)
     }
 
-    fn overloaded(&self, why: NotAdmitted, what: &str) -> RegionError {
-        self.refused[why as usize].note();
-        RegionError::Overloaded(format!("this node has {what}; try again in a second"))
+    /// Takes from a budget, first from the client's share and then from the node. `own` is the
+    /// amount that the request already holds.
+    fn take(
+        &self,
+        client: Option<&Share>,
+        budget: Budget,
+        amount: usize,
+        own: usize,
+    ) -> Result<(), RegionError> {
+        if let Some(client) = client.filter(|client| !client.take(budget, amount, own)) {
+            return Err(self.exhausted(budget, client.kind()));
+        }
+        if self.node.take(budget, amount, own) {
+            return Ok(());
+        }
+        client.inspect(|client| client.release(budget, amount));
+        Err(self.exhausted(budget, ShareKind::Node))
     }
-}
 
-/// Takes some of what there is; false if that would be more than `max`.
-pub(super) fn take(taken: &AtomicUsize, more: usize, max: usize) -> bool {
-    // `<=`: exactly the limit is allowed.
-    let is_free = taken.fetch_add(more, Ordering::Relaxed).saturating_add(more) <= max;
-    if !is_free {
-        taken.fetch_sub(more, Ordering::Relaxed);
+    fn release(&self, client: Option<&Share>, budget: Budget, amount: usize) {
+        client.inspect(|client| client.release(budget, amount));
+        self.node.release(budget, amount);
     }
-    is_free
-}
 
-/// How much of `max` may be taken: what is large leaves the last quarter to the rest.
-fn share_of(max: usize, is_large: bool) -> usize {
-    if is_large { max - max / 4 } else { max }
+    fn exhausted(&self, budget: Budget, kind: ShareKind) -> RegionError {
+        let (reason, what) = match budget {
+            Budget::Requests if kind == ShareKind::Node => (NotAdmitted::Requests, "requests in flight"),
+            Budget::Requests => (NotAdmitted::Key, "requests in flight"),
+            Budget::BodyBytes => (NotAdmitted::Bytes, "buffered bodies of requests"),
+            Budget::ResponseBytes => (NotAdmitted::Answers, "unread responses to requests"),
+        };
+        self.refused[reason as usize].note();
+        let whose = match kind {
+            ShareKind::Node => "",
+            ShareKind::Tenant => " made with keys of your tenant",
+            ShareKind::Key => " made with this key",
+            ShareKind::Anonymous => " made without a key",
+        };
+        RegionError::Overloaded(format!(
+            "this node has reached its limit of {what}{whose}; retry in a second"
+        ))
+    }
 }
 
 /// The right to have one request worked on. Whoever works on it has a copy; it is given back with the last.
@@ -115,81 +132,99 @@ pub struct Admission {
 struct Place {
     among: Arc<UnderWay>,
     body_bytes: AtomicUsize,
-    of_key: Option<KeyPlace>,
-}
-
-impl Place {
-    fn tenant(&self) -> Option<&Arc<TenantUsage>> {
-        self.of_key.as_ref()?.tenant()
-    }
+    /// `None` for the node's own work and for operators, which only the node's limits apply to.
+    share: Option<Arc<Share>>,
 }
 
 impl Drop for Place {
     fn drop(&mut self) {
-        let body_bytes = *self.body_bytes.get_mut();
-        if let Some(tenant) = self.tenant() {
-            tenant.give_back_bytes(body_bytes);
-        }
-        self.among.body_bytes.fetch_sub(body_bytes, Ordering::Relaxed);
-        self.among.requests.fetch_sub(1, Ordering::Relaxed);
+        let (share, body_bytes) = (self.share.as_deref(), *self.body_bytes.get_mut());
+        self.among.release(share, Budget::BodyBytes, body_bytes);
+        self.among.release(share, Budget::Requests, 1);
     }
 }
 
 impl Admission {
-    /// Counts bytes of the request's body that have arrived. Where bodies have taken much already, small ones still pass: a few
-    /// large ones that come slowly must not stop all writes.
+    /// Counts memory that the request holds until it ends, such as body bytes that have arrived.
+    ///
+    /// # Errors
+    /// [`RegionError::Overloaded`] if the client's share or the node's budget is exhausted.
     pub fn count_body(&self, bytes: usize) -> Result<(), RegionError> {
-        let own = self.place.body_bytes.load(Ordering::Relaxed) + bytes;
-        let max = share_of(limits::ADMITTED_BYTES_MAX, own > limits::SMALL_BODY_BYTES_MAX);
-        let (among, tenant) = (&self.place.among, self.place.tenant());
-        if tenant.is_some_and(|tenant| !tenant.take_bytes(bytes)) {
-            return Err(among.overloaded(NotAdmitted::Bytes, MUCH_OF_TENANT));
-        }
-        if !take(&among.body_bytes, bytes, max) {
-            if let Some(tenant) = tenant {
-                tenant.give_back_bytes(bytes);
-            }
-            let what = "as many bytes of requests under way as it may";
-            return Err(among.overloaded(NotAdmitted::Bytes, what));
-        }
-        self.place.body_bytes.store(own, Ordering::Relaxed);
+        let place = &*self.place;
+        let own = place.body_bytes.load(Ordering::Relaxed);
+        place
+            .among
+            .take(place.share.as_deref(), Budget::BodyBytes, bytes, own)?;
+        place.body_bytes.fetch_add(bytes, Ordering::Relaxed);
         Ok(())
     }
 
     /// Whether the request was made with the key of a tenant.
     pub fn is_of_tenant(&self) -> bool {
-        self.place.tenant().is_some()
+        let share = self.place.share.as_ref();
+        share.is_some_and(|share| share.kind() == ShareKind::Tenant)
     }
 
-    /// Waits until it is the turn of this request among those of its tenant that read many rows. None where it has no tenant.
-    pub async fn scan_turn(&self) -> Option<OwnedSemaphorePermit> {
-        let scans = Arc::clone(&self.place.tenant()?.scans);
-        scans.acquire_owned().await.ok()
+    /// Waits for one permit of a queue. The caller sets the timeout.
+    pub async fn acquire(&self, queue: Queue) -> Permit {
+        self.acquire_many(queue, 1).await
     }
 
-    /// Counts an answer until the last of its bytes is written or given up: what is returned are the same bytes, which tell.
+    /// Waits for `count` permits of a queue. The caller sets the timeout.
+    pub async fn acquire_many(&self, queue: Queue, count: usize) -> Permit {
+        let client = match &self.place.share {
+            Some(share) => Some(share.acquire(queue, count).await),
+            None => None,
+        };
+        Permit {
+            _client: client,
+            _node: self.place.among.node.acquire(queue, count).await,
+        }
+    }
+
+    /// Returns a permit of a queue if one is available now.
+    pub fn try_acquire(&self, queue: Queue) -> Option<Permit> {
+        let client = match &self.place.share {
+            Some(share) => Some(share.try_acquire(queue)?),
+            None => None,
+        };
+        Some(Permit {
+            _client: client,
+            _node: self.place.among.node.try_acquire(queue)?,
+        })
+    }
+
+    /// Returns a permit for optional work, if half of the queue remains available afterward.
+    pub fn try_acquire_spare(&self, queue: Queue) -> Option<Permit> {
+        let permit = self.try_acquire(queue)?;
+        let mut shares = self
+            .place
+            .share
+            .as_deref()
+            .into_iter()
+            .chain([&self.place.among.node]);
+        shares.all(|share| share.is_half_free(queue)).then_some(permit)
+    }
+
+    /// Calls [`Share::throttle`] if the client has a share.
+    pub async fn throttle(&self) {
+        if let Some(share) = &self.place.share {
+            // Boxed to keep the futures of ordinary requests small.
+            Box::pin(share.throttle()).await;
+        }
+    }
+
+    /// Counts a response until the returned bytes are dropped.
+    ///
+    /// # Errors
+    /// [`RegionError::Overloaded`] if the client's share or the node's budget is exhausted.
     pub fn count_answer(&self, bytes: Bytes) -> Result<Bytes, RegionError> {
-        let among = &self.place.among;
-        let is_large = bytes.len() > limits::VALUE_ANSWER_BYTES_MAX;
-        let max = share_of(limits::ANSWER_BYTES_MAX, is_large);
-        let tenant = self.place.tenant().cloned();
-        if tenant
-            .as_ref()
-            .is_some_and(|tenant| !tenant.take_bytes(bytes.len()))
-        {
-            return Err(among.overloaded(NotAdmitted::Answers, MUCH_OF_TENANT));
-        }
-        if !take(&among.answer_bytes, bytes.len(), max) {
-            if let Some(tenant) = tenant {
-                tenant.give_back_bytes(bytes.len());
-            }
-            let what = "as many bytes of answers that wait for their readers as it may";
-            return Err(among.overloaded(NotAdmitted::Answers, what));
-        }
+        let Place { among, share, .. } = &*self.place;
+        among.take(share.as_deref(), Budget::ResponseBytes, bytes.len(), 0)?;
         Ok(Bytes::from_owner(CountedAnswer {
             bytes,
             among: Arc::clone(among),
-            tenant,
+            share: share.clone(),
         }))
     }
 }
@@ -198,7 +233,7 @@ impl Admission {
 struct CountedAnswer {
     bytes: Bytes,
     among: Arc<UnderWay>,
-    tenant: Option<Arc<TenantUsage>>,
+    share: Option<Arc<Share>>,
 }
 
 impl AsRef<[u8]> for CountedAnswer {
@@ -209,25 +244,22 @@ impl AsRef<[u8]> for CountedAnswer {
 
 impl Drop for CountedAnswer {
     fn drop(&mut self) {
-        let answer_bytes = &self.among.answer_bytes;
-        answer_bytes.fetch_sub(self.bytes.len(), Ordering::Relaxed);
-        if let Some(tenant) = &self.tenant {
-            tenant.give_back_bytes(self.bytes.len());
-        }
+        let (share, bytes) = (self.share.as_deref(), self.bytes.len());
+        self.among.release(share, Budget::ResponseBytes, bytes);
     }
 }
 
 impl Admissions {
     /// Admits a request that no client has made with a key.
     pub fn admit(&self, body_bytes: usize, expelled: Option<String>) -> Result<Admission, RegionError> {
-        self.admit_of_key(None, body_bytes, expelled)
+        self.admit_to_share(None, body_bytes, expelled)
     }
 
-    /// Admits a request of which `body_bytes` are here, unless the node is `expelled` from its region. It keeps its place among those of its key
-    /// for as long.
-    pub fn admit_of_key(
+    /// Admits a request of which `body_bytes` have arrived, unless the node is `expelled` from its
+    /// region. Everything that the request holds counts against `share`.
+    pub fn admit_to_share(
         &self,
-        of_key: Option<KeyPlace>,
+        share: Option<&Arc<Share>>,
         body_bytes: usize,
         expelled: Option<String>,
     ) -> Result<Admission, RegionError> {
@@ -239,14 +271,11 @@ impl Admissions {
         if let Some(reason) = expelled {
             return Err(among.unavailable(NotAdmitted::Expelled, reason));
         }
-        if !take(&among.requests, 1, limits::ADMITTED_REQUESTS_MAX) {
-            let what = "as many requests under way as it may";
-            return Err(among.overloaded(NotAdmitted::Requests, what));
-        }
+        among.take(share.map(Arc::as_ref), Budget::Requests, 1, 0)?;
         let place = Place {
             among: Arc::clone(among),
             body_bytes: AtomicUsize::new(0),
-            of_key,
+            share: share.cloned(),
         };
         let admission = Admission {
             place: Arc::new(place),
@@ -290,7 +319,16 @@ impl Admissions {
 
     /// Requests that are admitted and not finished.
     pub fn under_way(&self) -> usize {
-        self.under_way.requests.load(Ordering::Relaxed)
+        self.under_way.node.used(Budget::Requests)
+    }
+
+    /// Returns the name of each pool and the fraction of it that is in use.
+    pub fn pool_usage(&self) -> impl Iterator<Item = (&'static str, f64)> {
+        let node = &self.under_way.node;
+        let budgets = Budget::ALL.map(|budget| (budget.definition(), node.used(budget)));
+        let queues = Queue::ALL.map(|queue| (queue.definition(), node.permits_used(queue)));
+        let pools = budgets.into_iter().chain(queues);
+        pools.map(|((name, capacity), used)| (name, used as f64 / capacity as f64))
     }
 
     /// A request was refused before it was to be admitted.
@@ -307,7 +345,7 @@ impl Admissions {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::context::errors::RegionError;
+    use crate::model::limits;
 
     #[test]
     fn places_come_back_and_refusals_are_counted_by_their_reason() {
@@ -364,7 +402,7 @@ mod tests {
             "it is not small any more"
         );
         drop((bodies, small));
-        assert_eq!(admissions.under_way.body_bytes.load(Ordering::Relaxed), 0);
+        assert_eq!(admissions.under_way.node.used(Budget::BodyBytes), 0);
         assert_eq!(admissions.under_way(), 0);
     }
 
@@ -390,6 +428,6 @@ mod tests {
         drop(rest);
         assert_eq!(other.count_answer(page.clone()).unwrap(), page);
         drop(second);
-        assert_eq!(admissions.under_way.answer_bytes.load(Ordering::Relaxed), 0);
+        assert_eq!(admissions.under_way.node.used(Budget::ResponseBytes), 0);
     }
 }

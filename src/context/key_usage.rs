@@ -1,17 +1,15 @@
-//! What clients use of a node: how often they ask, against the limits of their key and of its tenant, how many of their requests are under way, and
-//! what these hold. Each key and each tenant has numbers of its own, which only its requests touch: nobody waits for another one's.
+//! Per-key and per-tenant accounting for admission control: request rates and pool shares.
 //!
-//! Knows no protocol: each asks here, once for a request of a client. What other nodes pass on was counted there.
+//! Each protocol counts a client's request once. A forwarded request is not counted against a rate
+//! limit again.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use tokio::sync::Semaphore;
-
-use crate::context::admissions::{NotAdmitted, take};
-use crate::context::errors::RegionError;
+use crate::context::admissions::NotAdmitted;
 use crate::context::node::NodeContext;
+use crate::context::pools::{Share, ShareKind};
 use crate::model::access::AccessKeyId;
 use crate::model::ids::{Namespace, Tenant};
 use crate::model::limits;
@@ -28,8 +26,8 @@ pub struct KeyUsage {
     tenant: Option<Arc<TenantUsage>>,
     /// When the bucket of the limit is full again: see [`RateLimit::take`].
     full_at: AtomicU64,
-    /// Requests that are admitted and not finished.
-    under_way: AtomicUsize,
+    /// The pool share that requests count against. All keys of a tenant have the same one.
+    share: Option<Arc<Share>>,
     /// Before that the log hears of no other refusal.
     silent_until_ms: AtomicU64,
 }
@@ -42,10 +40,6 @@ pub struct TenantUsage {
     usage: KeyUsage,
     /// When the buckets of what the audit log has of its admins are full again: of what they read, and of what they change.
     audited: [AtomicU64; 2],
-    /// Of bodies and answers in memory.
-    bytes: AtomicUsize,
-    /// Turns for answers out of many rows.
-    pub(super) scans: Arc<Semaphore>,
 }
 
 impl TenantUsage {
@@ -54,24 +48,14 @@ impl TenantUsage {
         let all = Namespace::all_of(tenant);
         let usage = KeyUsage {
             key: Some(all.to_string()),
+            share: Some(Arc::new(Share::new(ShareKind::Tenant))),
             ..KeyUsage::default()
         };
         Self {
             all,
             usage,
             audited: Default::default(),
-            bytes: AtomicUsize::new(0),
-            scans: Arc::new(Semaphore::new(limits::TENANT_SCANS_MAX)),
         }
-    }
-
-    /// Takes some of the memory that it may have; false where that would be too much.
-    pub(super) fn take_bytes(&self, bytes: usize) -> bool {
-        take(&self.bytes, bytes, limits::TENANT_BYTES_MAX)
-    }
-
-    pub(super) fn give_back_bytes(&self, bytes: usize) {
-        self.bytes.fetch_sub(bytes, Ordering::Relaxed);
     }
 
     /// Counts what one of its admins changes or reads, which the audit log keeps for long.
@@ -131,11 +115,30 @@ pub struct TooManyRequests {
 impl KeyUsage {
     /// Of a key that nobody has used yet.
     pub fn of_key(id: AccessKeyId, name: &str, tenant: Option<Arc<TenantUsage>>) -> Self {
+        let share = match &tenant {
+            Some(tenant) => tenant.usage.share.clone(),
+            None => Some(Arc::new(Share::new(ShareKind::Key))),
+        };
         Self {
             key: Some(format!("{id} ({name})")),
             tenant,
+            share,
             ..Self::default()
         }
+    }
+
+    /// Returns the accounting for anonymous clients. On a node without access keys they are the
+    /// only clients, so they are not confined to a share.
+    pub fn of_anonymous(node_has_keys: bool) -> Self {
+        Self {
+            share: node_has_keys.then(|| Arc::new(Share::new(ShareKind::Anonymous))),
+            ..Self::default()
+        }
+    }
+
+    /// Returns the pool share that the requests count against.
+    pub fn share(&self) -> Option<&Arc<Share>> {
+        self.share.as_ref()
     }
 
     /// What is used with all keys of its tenant; none of a key of the cluster.
@@ -175,21 +178,13 @@ impl KeyUsage {
         })
     }
 
-    /// Takes a place among the requests that are under way.
-    fn take_place(&self, context: &NodeContext, made_with: &str) -> Result<(), RegionError> {
-        if take(&self.under_way, 1, limits::KEY_REQUESTS_MAX) {
-            return Ok(());
-        }
-        self.refused(context, NotAdmitted::Key, context.clock.tick());
-        Err(RegionError::Overloaded(format!(
-            "this node has {} requests under way that were made with {made_with}, as many as it may: nothing was done; wait for their answers, \
-             and try again in a second",
-            limits::KEY_REQUESTS_MAX
-        )))
-    }
-
     fn refused(&self, context: &NodeContext, why: NotAdmitted, now: Tick) {
         context.admissions.note_refusal(why);
+        self.log_rejection(why, now);
+    }
+
+    /// Logs which key has reached a limit, at most once a minute.
+    pub fn log_rejection(&self, why: NotAdmitted, now: Tick) {
         if self.is_news(now) {
             let (key, reason) = (self.key.as_deref().unwrap_or("none"), why.name());
             tracing::warn!(
@@ -226,41 +221,6 @@ pub fn count_request(
         "ask an admin of the cluster for more",
     );
     tenant.usage.count(context, limit, whose)
-}
-
-/// The place of one request among those that are under way with a key, and with all keys of its tenant. It is given back when this is dropped.
-#[derive(Debug)]
-pub struct KeyPlace(Arc<KeyUsage>);
-
-impl KeyPlace {
-    /// Takes one.
-    ///
-    /// # Errors
-    /// Where the key has as many as one may have, or its tenant.
-    pub fn take(context: &NodeContext, usage: &Arc<KeyUsage>) -> Result<Self, RegionError> {
-        usage.take_place(context, "this key")?;
-        if let Some(tenant) = &usage.tenant
-            && let Err(refused) = tenant.usage.take_place(context, "keys of your tenant")
-        {
-            usage.under_way.fetch_sub(1, Ordering::Relaxed);
-            return Err(refused);
-        }
-        Ok(Self(Arc::clone(usage)))
-    }
-
-    /// Whose tenant's the key is, if it is one's.
-    pub(super) fn tenant(&self) -> Option<&Arc<TenantUsage>> {
-        self.0.tenant()
-    }
-}
-
-impl Drop for KeyPlace {
-    fn drop(&mut self) {
-        self.0.under_way.fetch_sub(1, Ordering::Relaxed);
-        if let Some(tenant) = &self.0.tenant {
-            tenant.usage.under_way.fetch_sub(1, Ordering::Relaxed);
-        }
-    }
 }
 
 #[cfg(test)]

@@ -2,7 +2,9 @@
 //! lists. Knows no protocol.
 
 use std::cell::Cell;
+use std::sync::atomic::{AtomicU32, Ordering};
 
+use crate::context::errors::RegionError;
 use crate::context::node::NodeContext;
 use crate::model::access::{Grant, Principal, Resource};
 use crate::model::limits;
@@ -10,35 +12,68 @@ use crate::model::policy::{Asked, Asker, RequestContext};
 use crate::model::request::Request;
 use crate::ports::clock::Clock as _;
 
+/// Policy evaluation steps that one request has used. All checks of a request share one budget of
+/// [`limits::POLICY_STEPS_MAX`], and policies deny everything once it is used up.
+#[derive(Debug, Default)]
+pub struct PolicyBudget(AtomicU32);
+
 impl NodeContext {
-    /// Whether somebody may do it. `grant` is that of their key, or that of strangers; without one they may do what a bucket lets everybody do.
-    pub fn allows(
+    /// Runs policy checks for a principal within the budget of a request. `check` may run twice.
+    ///
+    /// `grant` is the grant of the access key or of anonymous clients. Without one, only the policy
+    /// of a bucket can allow anything.
+    ///
+    /// # Errors
+    /// [`RegionError::Overloaded`] if the checks are expensive and the client has used up its share
+    /// of CPU time for policies.
+    pub fn evaluate<T>(
         &self,
-        principal: Principal,
-        grant: Option<&Grant>,
-        asked: &Asked<'_>,
+        budget: &PolicyBudget,
+        (principal, grant): (Principal, Option<&Grant>),
         context: &RequestContext,
-    ) -> bool {
-        self.may(&self.asker(principal, grant, context), asked)
-    }
-
-    /// Somebody as policies see them now.
-    pub fn asker<'a>(
-        &self,
-        principal: Principal,
-        grant: Option<&'a Grant>,
-        context: &'a RequestContext,
-    ) -> Asker<'a> {
-        Asker {
-            principal,
-            grant,
-            context,
-            now: self.clock.now(),
-            steps: Cell::new(limits::POLICY_STEPS_MAX),
+        check: impl Fn(&Asker<'_>) -> T,
+    ) -> Result<T, RegionError> {
+        let used = budget.0.load(Ordering::Relaxed);
+        let run = |limit: u32| {
+            let allowed = limit.saturating_sub(used);
+            let asker = Asker {
+                principal,
+                grant,
+                context,
+                now: self.clock.now(),
+                steps: Cell::new(allowed),
+            };
+            let result = check(&asker);
+            budget
+                .0
+                .store(used + allowed - asker.steps.get(), Ordering::Relaxed);
+            result
+        };
+        let total = || budget.0.load(Ordering::Relaxed);
+        if used < limits::POLICY_FREE_STEPS {
+            let result = run(limits::POLICY_FREE_STEPS);
+            if total() < limits::POLICY_FREE_STEPS {
+                return Ok(result);
+            }
         }
+        let usage = self.access.usage(principal);
+        let share = usage.as_ref().and_then(|usage| usage.share());
+        if share.is_some_and(|share| !share.has_policy_credit(self.clock.tick())) {
+            return Err(RegionError::Overloaded(
+                "your requests have used up their share of CPU time for policies; retry in a second, \
+                 or simplify the policies"
+                    .to_owned(),
+            ));
+        }
+        let result = run(limits::POLICY_STEPS_MAX);
+        if let Some(share) = share {
+            share.charge_policy_steps(total() - used, self.clock.tick());
+        }
+        Ok(result)
     }
 
-    fn may(&self, asker: &Asker<'_>, asked: &Asked<'_>) -> bool {
+    /// Returns whether the role, the policies and the access control lists allow an action.
+    pub fn may(&self, asker: &Asker<'_>, asked: &Asked<'_>) -> bool {
         let bucket = match asked.resource {
             Resource::Namespace(bucket) if asked.permission.is_of_s3() => bucket,
             _ => return asker.may(asked, None),
@@ -48,30 +83,45 @@ impl NodeContext {
         asker.may_use(asked, &settings.unwrap_or_default(), policy.as_ref())
     }
 
-    /// Why this node does not do for somebody what it is asked, also by another node for its client; none if it does. What is not known here is
-    /// believed: a key may be new. So this authenticates nobody: whoever takes the request from the client must have done that.
-    pub fn objection(&self, request: &Request) -> Option<String> {
+    /// Checks that the principal of a request, which may have been forwarded, is allowed to make it.
+    ///
+    /// A key that this node does not know is accepted, because it may be new. The node that
+    /// received the request from the client must therefore have authenticated it.
+    ///
+    /// # Errors
+    /// [`RegionError::NotAllowed`] or [`RegionError::KeyNeeded`] if the request is denied, and the
+    /// errors of [`Self::evaluate`].
+    pub fn authorize(&self, request: &Request, budget: &PolicyBudget) -> Result<(), RegionError> {
         let principal = request.principal;
         let grant = match principal {
-            Principal::Store | Principal::Operator => return None,
+            Principal::Store | Principal::Operator => return Ok(()),
             Principal::Stranger => self.access.strangers().map(Grant::of),
             Principal::Key(id) if self.access.is_revoked(id) => {
-                return Some(format!("the key {id} was revoked: use another one"));
+                return Err(RegionError::NotAllowed(format!(
+                    "the key {id} was revoked: use another one"
+                )));
             }
-            Principal::Key(id) => Some(self.access.grant_of(id)?),
+            Principal::Key(id) => match self.access.grant_of(id) {
+                None => return Ok(()),
+                grant => grant,
+            },
         };
         let nothing = RequestContext::default();
         let context = request.context.as_deref().unwrap_or(&nothing);
-        // All records of a batch are looked at in the time that one request may take.
-        let asker = self.asker(principal, grant.as_ref(), context);
-        let refused = |asked: &Asked<'_>| !self.may(&asker, asked);
-        let permission = request.needs().find(refused)?.permission;
+        let denied = self.evaluate(budget, (principal, grant.as_ref()), context, |asker| {
+            request.needs().find(|asked| !self.may(asker, asked))
+        })?;
+        let Some(Asked { permission, .. }) = denied else {
+            return Ok(());
+        };
         let role = permission.role().name();
-        Some(match principal {
-            Principal::Key(id) => format!(
+        Err(match principal {
+            Principal::Key(id) => RegionError::NotAllowed(format!(
                 "the key {id} does not allow {permission} here, which takes the role {role}, and a policy that says so where the key has one"
-            ),
-            _ => format!("this takes the role {role}, which nobody has here without a key"),
+            )),
+            _ => RegionError::KeyNeeded(format!(
+                "this takes the role {role}, which nobody has here without a key"
+            )),
         })
     }
 }

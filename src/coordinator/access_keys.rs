@@ -80,7 +80,7 @@ impl LocalRegion {
         // Another node of this region may have changed some. What is known here is better than nothing.
         let _ = self.catch_up_with_region(scope).await;
         let has_seen = seen.is_empty()
-            || timeout(SESSION_TIMEOUT, self.wait_for_session(scope, seen))
+            || timeout(SESSION_TIMEOUT, self.wait_for_session(scope, seen, None))
                 .await
                 .is_ok();
         let (now, silence_ms) = (context.clock.tick(), context.silence_ms());

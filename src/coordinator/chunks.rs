@@ -9,12 +9,13 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::future::join_all;
 use serde::de::DeserializeOwned;
-use tokio::sync::{OwnedSemaphorePermit, mpsc};
+use tokio::sync::mpsc;
 use tokio::time::sleep;
 
 use crate::context::breaches::Breach;
 use crate::context::errors::RegionError;
 use crate::context::peer_node::PeerNode;
+use crate::context::pools::Permit;
 use crate::coordinator::LocalRegion;
 use crate::model::ids::{NodeId, PartitionId};
 use crate::model::limits;
@@ -201,7 +202,7 @@ impl LocalRegion {
         self: &Arc<Self>,
         holders: &[NodeId],
         bytes: &Bytes,
-        place: OwnedSemaphorePermit,
+        place: Permit,
     ) -> impl Future<Output = Result<ChunkId, RegionError>> + Send + use<> {
         let (own, place) = (self.parts.context.identity.node, Arc::new(place));
         let request = match holders {

@@ -7,6 +7,7 @@ use tokio::time::{Instant, sleep, timeout_at};
 
 use crate::context::errors::{Committed, RegionError};
 use crate::context::homes::NotHome;
+use crate::context::pools::Queue;
 use crate::context::views::Answer;
 use crate::coordinator::forward::{Target, Way};
 use crate::coordinator::local_guarantees::{AtHome, Unfilled};
@@ -153,12 +154,14 @@ impl<'a> Guard<'a> {
             return Ok(None);
         }
         if execution.level != Some(Consistency::Eventual) && !region.context().groups.is_alone() {
-            let catching_up = Box::pin(region.catch_up_with_region(scope));
+            let catching_up = Box::pin(region.catch_up_for_client(scope, Some(execution.admission)));
             let caught_up = timeout_at(deadline, catching_up).await;
             let late = |_| execution.late("this node did not get what others of its region have");
             caught_up.map_err(late)??;
         }
         if execution.level == Some(Consistency::GlobalQuorum) {
+            // The request occupies a stream to each node of the other regions.
+            let _permit = Box::pin(execution.acquire(Queue::ForwardedRequests, 1)).await?;
             let catching_up = Box::pin(region.catch_up_with_majority(scope));
             if timeout_at(deadline, catching_up).await.is_err() {
                 let why = "a majority of regions did not tell what they have, or it did not arrive here";
@@ -181,7 +184,8 @@ impl<'a> Guard<'a> {
         } else {
             deadline
         };
-        let mut waiting = std::pin::pin!(region.wait_for_session(scope, &request.session));
+        let mut waiting =
+            std::pin::pin!(region.wait_for_session(scope, &request.session, Some(execution.admission)));
         let missing = loop {
             if timeout_at(until, waiting.as_mut()).await.is_ok() {
                 // Nobody waits for a copy that goes. A read is looked at again afterwards, a write would be made without what it follows.
@@ -235,6 +239,7 @@ impl<'a> Guard<'a> {
                 )));
             }
             sleep(STALENESS_POLL.min(remaining)).await;
+            execution.admission.throttle().await;
         }
     }
 

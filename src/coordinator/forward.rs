@@ -9,10 +9,12 @@ use serde::de::DeserializeOwned;
 use tokio::time::{Instant, sleep, timeout_at};
 
 use crate::context::errors::{Committed, RegionError};
+use crate::context::pools::{Permit, Queue};
 use crate::context::tracer::WriteTrace;
 use crate::context::views::Answer;
 use crate::coordinator::{Execution, LocalRegion, POLL, Response};
 use crate::model::ids::{NodeId, PartitionId, RegionId};
+use crate::model::limits;
 use crate::model::partition_set::{PartitionScope, PartitionSet};
 use crate::model::request::{Action, Request};
 use crate::model::session::{Consistency, SessionToken};
@@ -204,8 +206,10 @@ impl Execution<'_> {
     }
 
     async fn ask_elsewhere(&self, way: &Way, is_stand_in: bool) -> Result<Response, RegionError> {
+        let permit = self.acquire(Queue::ForwardedRequests, 1).await?;
         let onward = self.onward();
         let response = self.region.execute_in(way, &onward, self.remaining()).await?;
+        drop(permit);
         if let (Action::Configure(..), Ok(answered)) = (&self.request.action, &response.result)
             && !is_stand_in
         {
@@ -220,6 +224,18 @@ impl Execution<'_> {
     pub(super) fn groups(&self) -> Result<&MultiRaft, RegionError> {
         let not_held = || RegionError::NotHeld(Box::new(self.region.not_held(self.scope)));
         self.region.parts.groups.as_deref().ok_or_else(not_held)
+    }
+
+    /// Waits for a stream or for call slots to another node of the region.
+    async fn acquire_forwarding_permit(&self, asked: Asked) -> Result<Permit, RegionError> {
+        let (queue, count) = match (asked, &self.request.action) {
+            (Asked::ToWrite(_), Action::Write(transaction)) => (
+                Queue::ForwardedWrites,
+                1 + transaction.size_bytes() / limits::CALL_PLACE_BYTES,
+            ),
+            _ => (Queue::ForwardedRequests, 1),
+        };
+        self.acquire(queue, count).await
     }
 
     /// Lets another node of the region answer; of a listing, for a part.
@@ -298,7 +314,9 @@ impl Execution<'_> {
                 return Ok(None);
             }
             if let Some(node) = node.filter(|_| !is_own) {
+                let permit = self.acquire_forwarding_permit(asked).await?;
                 let told = self.ask_node(groups, node, asked, None).await;
+                drop(permit);
                 if let Some(response) = answer_in(told, node, !self.request.is_read())? {
                     if is_write && response.region == region.region() {
                         // Who has written here reads it here. What was written is no less true if that takes too long.

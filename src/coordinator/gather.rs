@@ -8,6 +8,7 @@ use tokio::time::sleep;
 
 use crate::context::admissions::{Admission, Admissions};
 use crate::context::errors::RegionError;
+use crate::context::pools::Queue;
 use crate::context::views::{Answer, ConflictPage, DigestView, ListingPage};
 use crate::coordinator::{Answered, Execution, LocalRegion, POLL, Response};
 use crate::model::bucket::ObjectQuery;
@@ -24,6 +25,7 @@ impl Execution<'_> {
     /// Puts an answer together. Each node meets what is asked for in its part.
     pub(super) async fn gather(&self) -> Result<Response, RegionError> {
         let (region, groups) = (self.region, self.groups()?);
+        let _permit = self.acquire(Queue::Gathers, 1).await?;
         let mut missing = PartitionSet::all(region.context().identity.partitions);
         let here = missing.without(&region.not_held(self.scope));
         let mut asked = BTreeMap::new();

@@ -75,7 +75,7 @@ impl LocalRegion {
         session: &SessionToken,
         deadline: Instant,
     ) -> Result<(), RegionError> {
-        let waiting = self.wait_for_session(PartitionScope::Partition(SYSTEM_PARTITION), session);
+        let waiting = self.wait_for_session(PartitionScope::Partition(SYSTEM_PARTITION), session, None);
         if timeout_at(deadline, waiting).await.is_ok() {
             return Ok(());
         }

@@ -3,17 +3,15 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use tokio::sync::Semaphore;
-
-use crate::context::admissions::Admission;
+use crate::context::admissions::{Admission, NotAdmitted};
 use crate::context::configuration::{Configuration, ConfigurationView};
 use crate::context::errors::RegionError;
 use crate::context::failures::keep_going;
-use crate::context::key_usage::{KeyPlace, KeyUsage};
+use crate::context::key_usage::KeyUsage;
+use crate::context::pools::Queue;
 use crate::context::views::{Answer, HealthView, Shedding, StatusView};
 use crate::context::{NodeContext, status};
 use crate::model::ids::{Namespace, RegionId};
-use crate::model::limits;
 use crate::model::namespace::NamespaceConfiguration;
 use crate::model::partition_set::{PartitionScope, PartitionSet};
 use crate::model::record::RecordType;
@@ -54,8 +52,6 @@ pub struct LocalParts {
 pub struct LocalRegion {
     pub(super) parts: LocalParts,
     pub(super) tokens: TokenCodec,
-    /// Turns for answers out of many rows.
-    scans: Arc<Semaphore>,
 }
 
 impl std::fmt::Debug for LocalRegion {
@@ -74,7 +70,6 @@ impl LocalRegion {
         Self {
             tokens: TokenCodec::new(context.identity.cluster, regions),
             parts,
-            scans: Arc::new(Semaphore::new(limits::SCANS_MAX)),
         }
     }
 
@@ -141,9 +136,12 @@ impl LocalRegion {
     /// Admits a request of which `body_bytes` are here, and which was made with a key if `usage` is given.
     pub fn admit(&self, body_bytes: usize, usage: Option<&Arc<KeyUsage>>) -> Result<Admission, RegionError> {
         let context = &self.parts.context;
-        let of_key = usage.map(|usage| KeyPlace::take(context, usage)).transpose()?;
-        let expelled = context.groups.expelled();
-        context.admissions.admit_of_key(of_key, body_bytes, expelled)
+        let (share, expelled) = (usage.and_then(|usage| usage.share()), context.groups.expelled());
+        let admitted = context.admissions.admit_to_share(share, body_bytes, expelled);
+        if let (Some(usage), Some(_), Err(RegionError::Overloaded(_))) = (usage, share, &admitted) {
+            usage.log_rejection(NotAdmitted::Key, context.clock.tick());
+        }
+        admitted
     }
 
     /// Whether requests of low priority are refused now, so that the others get the room; those that ask are counted.
@@ -160,12 +158,10 @@ impl LocalRegion {
         admission: Admission,
     ) -> Result<Answer, RegionError> {
         let context = Arc::clone(&self.parts.context);
-        let of_tenant = admission.scan_turn().await;
-        let turn = Arc::clone(&self.scans).acquire_owned().await;
-        let turn = turn.expect("nobody closes the semaphore");
+        let permit = admission.acquire(Queue::Scans).await;
         let reading = self.parts.context.blocking.run(move || {
             let result = read(&context, &query, scope);
-            drop((admission, turn, of_tenant));
+            drop((admission, permit));
             result
         });
         reading

@@ -6,8 +6,10 @@ use std::time::Duration;
 use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
 
+use crate::context::admissions::Admission;
 use crate::context::errors::RegionError;
 use crate::context::homes::{NotHome, check_home};
+use crate::context::pools::Queue;
 use crate::coordinator::local::LocalRegion;
 use crate::model::agreement::REGION_GROUP;
 use crate::model::ids::{ClusterName, Namespace, PartitionId, RegionId};
@@ -132,6 +134,20 @@ impl LocalRegion {
             caught_up?;
         }
         Ok(())
+    }
+
+    /// Runs [`Self::catch_up_with_region`] for a client, whose share limits how many requests may
+    /// query the leaders of several partitions at a time.
+    pub(super) async fn catch_up_for_client(
+        &self,
+        scope: PartitionScope,
+        admission: Option<&Admission>,
+    ) -> Result<(), RegionError> {
+        let _permit = match (admission, scope) {
+            (None, _) | (_, PartitionScope::Partition(_)) => None,
+            (Some(admission), _) => Some(admission.acquire(Queue::CatchUps).await),
+        };
+        self.catch_up_with_region(scope).await
     }
 
     /// Acts as the home of a namespace, if this region is.

@@ -32,6 +32,7 @@ use tokio::time::{Instant, sleep, timeout_at};
 
 use crate::context::admissions::Admission;
 use crate::context::errors::{Committed, RegionError};
+use crate::context::pools::{Permit, Queue};
 use crate::context::tracer::WriteTrace;
 use crate::context::views::Answer;
 use crate::model::bucket::ObjectQuery;
@@ -238,6 +239,12 @@ impl Execution<'_> {
         Ok(())
     }
 
+    /// Waits for `count` permits of a queue until the deadline.
+    async fn acquire(&self, queue: Queue, count: usize) -> Result<Permit, RegionError> {
+        let permit = timeout_at(self.deadline, self.admission.acquire_many(queue, count)).await;
+        permit.map_err(|_| queue.exhausted())
+    }
+
     fn remaining(&self) -> Duration {
         self.deadline.saturating_duration_since(Instant::now())
     }
@@ -303,6 +310,9 @@ impl Execution<'_> {
 
     /// Reads what this node holds.
     async fn read(&self, query: &Query) -> Result<Answer, RegionError> {
+        if let Query::Namespaces(None) = query {
+            self.admission.throttle().await;
+        }
         // Little work: it needs no turn.
         if let Query::Configuration(_)
         | Query::Namespaces(_)

@@ -9,6 +9,7 @@ use crate::context::admissions::Admission;
 use crate::context::breaches::Breach;
 use crate::context::errors::RegionError;
 use crate::context::peer_node::{AnswerPeers, PeerNode};
+use crate::context::policies::PolicyBudget;
 use crate::coordinator::{LocalRegion, Response};
 use crate::model::access::{Principal, Resource};
 use crate::model::limits;
@@ -52,11 +53,8 @@ impl AnswerPeers for LocalRegion {
         }
         // Whoever has passed it on may not have heard yet that a key was revoked, or let strangers do more. Its word for a client can only take
         // away from what is known here.
-        if let Some(objection) = self.context().objection(&request) {
-            return refused(match request.principal {
-                Principal::Stranger => RegionError::KeyNeeded(objection),
-                _ => RegionError::NotAllowed(objection),
-            });
+        if let Err(error) = self.context().authorize(&request, &PolicyBudget::default()) {
+            return refused(error);
         }
         let admission = match self.admit_for_peer(&request) {
             Ok(admission) => admission,

@@ -7,6 +7,7 @@ use std::collections::BTreeMap;
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 
+use crate::context::admissions::Admission;
 use crate::context::errors::RegionError;
 use crate::context::partition_table::PartitionView;
 use crate::coordinator::local::LocalRegion;
@@ -37,18 +38,23 @@ impl LocalRegion {
     }
 
     /// Waits until everything that a client has seen was applied here.
-    pub async fn wait_for_session(&self, scope: PartitionScope, token: &SessionToken) {
+    pub async fn wait_for_session(
+        &self,
+        scope: PartitionScope,
+        token: &SessionToken,
+        admission: Option<&Admission>,
+    ) {
         if mutation::is_on(Mutation::IgnoreSession) {
             return;
         }
         let context = &self.parts.context;
         let own = token.stamp(context.identity.region);
         // Another node of the region may have made them.
-        while own > Hlc::ZERO && self.catch_up_with_region(scope).await.is_err() {
+        while own > Hlc::ZERO && self.catch_up_for_client(scope, admission).await.is_err() {
             tokio::time::sleep(SHIPMENT_TIMEOUT).await;
         }
         // Its own changes are here, unless it has never made them: the token is of an incarnation whose end was lost, or made up.
-        self.wait_for_own_stamp(own).await;
+        self.wait_for_own_stamp(own, admission).await;
         let covered = async {
             for partition in self.partitions_of(scope) {
                 let is_covered = |view: &PartitionView| {
@@ -65,7 +71,7 @@ impl LocalRegion {
         // The leaders of this region may have it already: a node that asks is told at once, others are some time later.
         let asking = async {
             // An error means that nobody can tell now: then it comes by itself.
-            let _ = self.catch_up_with_region(scope).await;
+            let _ = self.catch_up_for_client(scope, admission).await;
             std::future::pending::<()>().await;
         };
         tokio::select! {
@@ -77,7 +83,7 @@ impl LocalRegion {
 
     /// Waits until it is sure that the region has given out a stamp, so that all it was given to is here. Other nodes are asked, too: that
     /// of a partition that this one does not hold it never applies itself, and that of one that others lead a little later.
-    async fn wait_for_own_stamp(&self, own: Hlc) {
+    async fn wait_for_own_stamp(&self, own: Hlc, admission: Option<&Admission>) {
         let known_here = self.parts.context.partitions.wait_for_own_stamp(own);
         let Some(groups) = &self.parts.groups else {
             return known_here.await;
@@ -86,6 +92,9 @@ impl LocalRegion {
             // `>`: up to it everything is known to have been made.
             while own > groups.own_through_anywhere().await {
                 tokio::time::sleep(SHIPMENT_TIMEOUT).await;
+                if let Some(admission) = admission {
+                    admission.throttle().await;
+                }
             }
         };
         tokio::select! {

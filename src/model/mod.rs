@@ -17,6 +17,7 @@ pub mod limits;
 pub mod missing_chunks;
 pub mod mutation;
 pub mod namespace;
+pub mod network;
 pub mod object;
 pub mod partition;
 pub mod partition_set;

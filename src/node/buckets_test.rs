@@ -8,6 +8,7 @@ use crate::api::s3::client_test::{refused, send, texts};
 use crate::config::ClusterConfig;
 use crate::context::access::AccessRules;
 use crate::context::errors::RegionError;
+use crate::context::policies::PolicyBudget;
 use crate::context::views::Answer;
 use crate::coordinator::LocalRegion;
 use crate::model::access::Principal;
@@ -146,7 +147,9 @@ async fn strangers_may_do_what_the_policy_of_a_bucket_lets_everybody_do() {
             context: Some(Box::new(context)),
             ..Request::new(photos(), Action::Read(Query::Objects(query)))
         };
-        node.context().objection(&request).is_some()
+        node.context()
+            .authorize(&request, &PolicyBudget::default())
+            .is_err()
     };
     let public = r#"{"Statement": {"Effect": "Allow", "Principal": "*", "Action": "s3:GetObject", "Resource": "arn:aws:s3:::my.photos/*"}}"#;
     for (text, is_public) in [

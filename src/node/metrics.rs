@@ -280,6 +280,11 @@ fn show_work(page: &mut Page, context: &NodeContext) {
     let admissions = &context.admissions;
     page.about("Requests that are admitted and not finished")
         .gauge("requests_under_way", admissions.under_way());
+    let pools = admissions
+        .pool_usage()
+        .map(|(pool, used)| (label("pool", pool), used));
+    page.about("Fraction of each resource pool that is in use")
+        .gauges("pool_usage_ratio", pools);
     let refused = NotAdmitted::ALL.map(|why| (label("reason", why.name()), admissions.refused(why)));
     page.about("Requests that were not admitted")
         .counters("admission_refusals", refused);

@@ -69,9 +69,12 @@ async fn slow_downloads_hold_up_nobody_who_begins_to_read() {
     let bytes = content("a", CHUNK_BYTES_MAX * 2);
     let version = version_of(&site.store("a", &bytes).await);
     let (bucket, key, mut slow) = (photos(), key("a"), Vec::new());
-    // Each has one chunk for its client, and the next one.
-    for _ in 0..READ_CHUNKS_MAX / 2 + 9 {
-        let opening = site.objects.open(&bucket, &key, &version, 0..version.size);
+    let admission = site.node.region().admit(0, None).unwrap();
+    // Each download holds at least the chunk that its client is receiving.
+    for _ in 0..READ_CHUNKS_MAX / 2 + READ_CHUNKS_MAX / 4 + 9 {
+        let opening = site
+            .objects
+            .open(&bucket, &key, &version, 0..version.size, &admission);
         let opened = timeout(TIMEOUT, Box::pin(opening)).await;
         slow.push(opened.expect("there is a place").unwrap());
     }
@@ -122,12 +125,21 @@ async fn parts_become_one_object() {
         parts.push(Arc::new(version_of(&site.store("a", &bytes).await)));
         whole.extend_from_slice(&bytes);
     }
-    let joined = site.objects.join(&photos(), &key("a"), &parts).await.unwrap();
+    let admission = site.node.region().admit(0, None).unwrap();
+    let joined = site
+        .objects
+        .join(&photos(), &key("a"), &parts, &admission)
+        .await
+        .unwrap();
     assert_eq!(shape(&joined.bytes), ("manifests", 2));
     let read = site.read("a", &version_of(&joined), 0..whole.len()).await;
     assert!(read.unwrap() == whole);
     let small = [Arc::clone(&parts[1]), Arc::clone(&parts[1])];
-    let joined = site.objects.join(&photos(), &key("a"), &small).await.unwrap();
+    let joined = site
+        .objects
+        .join(&photos(), &key("a"), &small, &admission)
+        .await
+        .unwrap();
     assert_eq!((joined.size, shape(&joined.bytes)), (14, ("inline", 14)));
 }
 

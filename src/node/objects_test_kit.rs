@@ -183,7 +183,8 @@ impl Site {
     ) -> Result<Vec<u8>, RegionError> {
         let range = range.start as u64..range.end as u64;
         let (bucket, key) = (photos(), key(name));
-        let opening = self.objects.open(&bucket, &key, version, range);
+        let admission = self.node.region().admit(0, None)?;
+        let opening = self.objects.open(&bucket, &key, version, range, &admission);
         let (mut reader, mut read) = (Box::pin(opening).await?, Vec::new());
         while let Some(bytes) = reader.next().await {
             read.extend_from_slice(&bytes?);

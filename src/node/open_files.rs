@@ -1,14 +1,17 @@
 //! How many files this process may open, and how many of them are left for connections of clients.
 
+use std::sync::Arc;
+
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
 use crate::api::server::ConnectionLimits;
-use crate::config::HttpOptions;
+use crate::config::{ClusterConfig, HttpOptions};
 use crate::model::limits;
 
 /// What connections are allowed by the configuration, and by the system to each of so many nodes of this process. Raises the
 /// system's soft limit to the hard one, which whoever runs the process has set.
-pub(super) fn connection_limits(http: &HttpOptions, nodes: usize) -> ConnectionLimits {
+pub(super) fn connection_limits(cluster: &ClusterConfig, nodes: usize) -> ConnectionLimits {
+    let http = &cluster.http;
     let limit = getrlimit(Resource::Nofile);
     let raised = Rlimit {
         current: limit.maximum,
@@ -25,14 +28,18 @@ pub(super) fn connection_limits(http: &HttpOptions, nodes: usize) -> ConnectionL
     let connections = files.map_or(usize::MAX, |files| {
         left_for_connections(files / nodes.max(1) as u64)
     });
-    if connections < http.max_connections {
+    let limits = within(http, connections);
+    if limits.all < http.max_connections {
         tracing::info!(
-            connections,
+            connections = limits.all,
             max_connections = http.max_connections,
             "there are fewer HTTP connections than configured: the system lets this process open few files (ulimit -n)"
         );
     }
-    within(http, connections)
+    ConnectionLimits {
+        trusted_proxies: cluster.proxy.trusted.as_slice().into(),
+        ..limits
+    }
 }
 
 /// What the store does not need of so many files; at least a quarter, since a store that is small needs few.
@@ -43,12 +50,16 @@ fn left_for_connections(files: u64) -> usize {
 
 /// The configured limits for no more than so many connections: the share of one address stays the same.
 fn within(http: &HttpOptions, connections: usize) -> ConnectionLimits {
-    let all = http.max_connections.min(connections);
+    // An eighth is reserved for the overflow area.
+    let all = http.max_connections.min(connections - connections / 8);
     let per_address = http.max_connections_per_address.min(http.max_connections);
     ConnectionLimits {
         all,
         per_address: (per_address * all).div_ceil(http.max_connections),
+        overflow: (connections - all)
+            .clamp(limits::OVERFLOW_CONNECTIONS_MIN, limits::OVERFLOW_CONNECTIONS_MAX),
         idle: http.idle_timeout,
+        trusted_proxies: Arc::default(),
     }
 }
 
@@ -71,7 +82,7 @@ mod tests {
             (limits.all, limits.per_address)
         };
         assert_eq!(limits(usize::MAX), (8192, 6144));
-        assert_eq!(limits(400), (400, 300));
+        assert_eq!(limits(640), (560, 420));
         assert_eq!(limits(1), (1, 1));
     }
 }

@@ -40,7 +40,7 @@ impl Listeners {
     /// How many connections each may have, where so many nodes share the files of this process.
     pub(super) fn limits(&self, cluster: &ClusterConfig, nodes: usize) -> ConnectionLimits {
         let count = 1 + usize::from(self.s3.is_some());
-        connection_limits(&cluster.http, nodes * count)
+        connection_limits(cluster, nodes * count)
     }
 }
 
@@ -55,7 +55,7 @@ impl Servers {
         inside: &Arc<ReloadableServer>,
     ) -> Self {
         let serving = Arc::clone(inside);
-        let http = Server::start(listeners.http, limits, tls.clone(), move |request| {
+        let http = Server::start(listeners.http, limits.clone(), tls.clone(), move |request| {
             ReloadableServer::pass(Arc::clone(&serving), request)
         });
         let s3 = listeners.s3.map(|listener| {
@@ -70,9 +70,9 @@ impl Servers {
 
     /// Other limits from now on, as [`Listeners::limits`].
     pub(super) fn set_limits(&self, cluster: &ClusterConfig, nodes: usize) {
-        let limits = connection_limits(&cluster.http, nodes * self.0.len());
+        let limits = connection_limits(cluster, nodes * self.0.len());
         for server in &self.0 {
-            server.set_limits(limits);
+            server.set_limits(limits.clone());
         }
     }
 

@@ -19,14 +19,11 @@ mod upload;
 use std::sync::Arc;
 use std::time::Duration;
 
-use tokio::sync::{OwnedSemaphorePermit, Semaphore};
-
 use crate::config::ObjectsOptions;
 use crate::context::NodeContext;
 use crate::context::failures::keep_going;
 use crate::coordinator::LocalRegion;
 use crate::model::ids::{Key, Namespace, PartitionId};
-use crate::model::limits;
 use crate::model::placement::partition_of;
 use crate::objects::lifecycle::ReadRules;
 use crate::objects::read::Fetches;
@@ -40,16 +37,6 @@ pub(crate) struct Objects {
     region: Arc<LocalRegion>,
     /// How long chunks stay that nobody needs.
     grace: Duration,
-    /// Places for uploads of several chunks.
-    uploads: Arc<Semaphore>,
-    /// For chunks on their way to the disks of the region.
-    storing: Arc<Semaphore>,
-    /// For chunks that clients read.
-    reading: Arc<Semaphore>,
-    /// For the first one that each reads, where these are taken.
-    opening: Arc<Semaphore>,
-    /// For those that other nodes have to give.
-    fetching: Arc<Semaphore>,
     fetches: Arc<Fetches>,
 }
 
@@ -58,11 +45,6 @@ impl Objects {
         Self {
             region,
             grace: options.garbage_grace,
-            uploads: Arc::new(Semaphore::new(limits::UPLOADS_MAX)),
-            storing: Arc::new(Semaphore::new(limits::STORED_CHUNKS_MAX)),
-            reading: Arc::new(Semaphore::new(limits::READ_CHUNKS_MAX)),
-            opening: Arc::new(Semaphore::new(limits::OPENED_CHUNKS_MAX)),
-            fetching: Arc::new(Semaphore::new(limits::FETCHED_CHUNKS_MAX)),
             fetches: Arc::default(),
         }
     }
@@ -84,10 +66,4 @@ impl Objects {
     fn partition(&self, bucket: &Namespace, key: &Key) -> PartitionId {
         partition_of(bucket, key, self.context().identity.partitions)
     }
-}
-
-/// A place, when one is free.
-async fn place_in(places: &Arc<Semaphore>) -> OwnedSemaphorePermit {
-    let place = Arc::clone(places).acquire_owned().await;
-    place.expect("nobody closes the semaphore")
 }

@@ -5,22 +5,29 @@ use std::ops::Range;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll};
+use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::future::{BoxFuture, Shared, WeakShared};
 use futures_util::stream::BoxStream;
 use futures_util::{FutureExt as _, Stream, StreamExt as _, stream};
 use parking_lot::Mutex;
-use tokio::sync::OwnedSemaphorePermit;
+use tokio::sync::oneshot;
+use tokio::time::timeout;
 
+use crate::context::admissions::Admission;
 use crate::context::errors::RegionError;
+use crate::context::pools::{Permit, Queue};
 use crate::coordinator::LocalRegion;
 use crate::model::ids::{Key, Namespace, PartitionId};
 use crate::model::limits;
 use crate::model::object::{ChunkId, ChunkRef, ManifestRef, ObjectBytes, ObjectVersion};
-use crate::objects::{Objects, place_in};
+use crate::objects::Objects;
 use crate::ports::chunks::ChunkPin;
 use crate::wire::manifest;
+
+/// Maximum wait for the permit of a download's first chunk. S3 clients time out after a minute.
+const FIRST_CHUNK_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Bytes of an object, in order. After an error nothing that comes is of use.
 pub(crate) struct ObjectReader {
@@ -73,12 +80,54 @@ fn part(bytes: &Bytes, range: &Range<u64>) -> Bytes {
 /// Bytes that keep their place until they were sent.
 struct Counted {
     bytes: Bytes,
-    _place: OwnedSemaphorePermit,
+    _place: Permit,
 }
 
 impl AsRef<[u8]> for Counted {
     fn as_ref(&self) -> &[u8] {
         &self.bytes
+    }
+}
+
+/// Estimates the memory that a download needs for its lists of manifests and chunks.
+fn chunk_list_bytes(manifests: &[ManifestRef], range: &Range<u64>) -> usize {
+    let chunks = range.end.saturating_sub(range.start) / limits::CHUNK_BYTES_MAX as u64;
+    let chunks = chunks.min(limits::MANIFEST_CHUNKS_MAX as u64) as usize;
+    (manifests.len() + chunks) * 2 * size_of::<Piece>()
+}
+
+/// Acquires the permits for one chunk of a download.
+///
+/// A chunk is read ahead only while permits are plentiful. Otherwise it queues after the previous
+/// chunk has been read, so a download never holds a permit that its own earlier chunk waits for.
+struct ChunkPermits {
+    admission: Admission,
+    is_first: bool,
+    /// Closed when the previous chunk has been read.
+    previous: Option<oneshot::Receiver<()>>,
+    _finished: oneshot::Sender<()>,
+}
+
+impl ChunkPermits {
+    async fn acquire(&mut self, mut queue: Queue) -> Result<Permit, RegionError> {
+        if self.is_first {
+            if let Some(permit) = self.admission.try_acquire(queue) {
+                return Ok(permit);
+            }
+            // Small objects do not wait behind large, slow downloads.
+            if queue == Queue::ReadChunks {
+                queue = Queue::FirstChunks;
+            }
+            let permit = timeout(FIRST_CHUNK_TIMEOUT, self.admission.acquire(queue)).await;
+            return permit.map_err(|_| queue.exhausted());
+        }
+        if let Some(permit) = self.admission.try_acquire_spare(queue) {
+            return Ok(permit);
+        }
+        if let Some(previous) = self.previous.take() {
+            let _ = previous.await;
+        }
+        Ok(self.admission.acquire(queue).await)
     }
 }
 
@@ -96,6 +145,7 @@ impl Objects {
         key: &Key,
         version: &ObjectVersion,
         range: Range<u64>,
+        admission: &Admission,
     ) -> Result<ObjectReader, RegionError> {
         let stored = self.context().chunks.stored();
         let pins = version.chunks().into_iter().map(|chunk| stored.pin(chunk));
@@ -110,12 +160,22 @@ impl Objects {
                 });
             }
             ObjectBytes::Chunks(chunks) => stream::iter(pieces(chunks, &range)).map(Ok).boxed(),
-            ObjectBytes::Manifests(manifests) => self.pieces_of(partition, manifests, &range),
+            ObjectBytes::Manifests(manifests) => {
+                admission.count_body(chunk_list_bytes(manifests, &range))?;
+                self.pieces_of(partition, manifests, &range)
+            }
         };
-        let objects = self.clone();
-        let read = pieces.enumerate().map(move |(number, piece)| {
+        let (objects, admission, mut previous) = (self.clone(), admission.clone(), None);
+        let read = pieces.map(move |piece| {
+            let (finished, next) = oneshot::channel();
+            let mut permits = ChunkPermits {
+                admission: admission.clone(),
+                is_first: previous.is_none(),
+                previous: previous.replace(next),
+                _finished: finished,
+            };
             let objects = objects.clone();
-            async move { objects.read(partition, piece?, number == 0).await }
+            async move { objects.read(partition, piece?, &mut permits).await }
         });
         let mut rest = read.buffered(limits::READ_AHEAD_CHUNKS).boxed();
         let first = rest.next().await.transpose()?;
@@ -165,20 +225,15 @@ impl Objects {
         &self,
         partition: PartitionId,
         (chunk, range): Piece,
-        is_first: bool,
+        permits: &mut ChunkPermits,
     ) -> Result<Bytes, RegionError> {
-        let mut place = match Arc::clone(&self.reading).try_acquire_owned() {
-            Ok(free) => free,
-            // Whoever wants one chunk does not wait for those who get many, slowly.
-            Err(_) if is_first => place_in(&self.opening).await,
-            Err(_) => place_in(&self.reading).await,
-        };
+        let mut place = permits.acquire(Queue::ReadChunks).await?;
         let bytes = match self.region.own_chunk(chunk.id).await {
             Some(bytes) => bytes,
             None => {
                 // It may take long, and those who read what is here must not wait for it.
                 drop(place);
-                place = place_in(&self.fetching).await;
+                place = permits.acquire(Queue::FetchedChunks).await?;
                 self.fetch(partition, chunk.id).await?
             }
         };

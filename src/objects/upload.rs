@@ -12,12 +12,13 @@ use tokio::time::{Instant, timeout};
 
 use crate::context::admissions::Admission;
 use crate::context::errors::{Committed, RegionError};
+use crate::context::pools::Queue;
 use crate::coordinator::ChunkSource;
 use crate::model::ids::{Key, Namespace, NodeId, PartitionId};
 use crate::model::limits;
 use crate::model::mutation::{self, Mutation};
 use crate::model::object::{ChunkId, ChunkRef, ManifestRef, ObjectBytes, ObjectVersion};
-use crate::objects::{Objects, place_in};
+use crate::objects::Objects;
 use crate::ports::chunks::ChunkPin;
 use crate::wire::manifest;
 
@@ -73,7 +74,7 @@ impl Objects {
         S: Stream<Item = Result<Bytes, E>> + Send + Unpin,
         E: Send,
     {
-        let (begun, mut upload) = (Instant::now(), Upload::new(self, bucket, key));
+        let (begun, mut upload) = (Instant::now(), Upload::new(self, bucket, key, admission));
         let (mut buffer, mut size, mut place) = (BytesMut::new(), 0, None);
         while let Some(piece) = body.next().await {
             let mut piece = piece.map_err(StoreFailure::Body)?;
@@ -84,7 +85,8 @@ impl Objects {
             if size <= limits::OBJECT_INLINE_BYTES_MAX as u64 {
                 admission.count_body(piece.len())?;
             } else if place.is_none() {
-                place = Some(timeout(WAIT, place_in(&self.uploads)).await.map_err(too_many)?);
+                let permit = timeout(WAIT, admission.acquire(Queue::Uploads)).await;
+                place = Some(permit.map_err(|_| Queue::Uploads.exhausted())?);
             }
             while !piece.is_empty() {
                 let room = HASHED_BYTES.min(limits::CHUNK_BYTES_MAX - buffer.len());
@@ -117,6 +119,7 @@ impl Objects {
         bucket: &Namespace,
         key: &Key,
         parts: &[Arc<ObjectVersion>],
+        admission: &Admission,
     ) -> Result<Stored, RegionError> {
         let size: u64 = parts.iter().map(|part| part.size).sum();
         let inline = parts.iter().map(|part| match &part.bytes {
@@ -127,7 +130,7 @@ impl Objects {
         if let Some(inline) = inline.filter(|_| size <= limits::OBJECT_INLINE_BYTES_MAX as u64) {
             return Ok(Stored::inline(inline.concat().into()));
         }
-        let (mut upload, mut needed) = (Upload::new(self, bucket, key), Vec::new());
+        let (mut upload, mut needed) = (Upload::new(self, bucket, key, admission), Vec::new());
         for part in parts {
             match &part.bytes {
                 ObjectBytes::Inline(bytes) if bytes.is_empty() => {}
@@ -154,18 +157,6 @@ impl Objects {
         upload.bring(needed).await?;
         upload.finish(size).await
     }
-
-    /// Has the nodes of a partition store a chunk that others have.
-    async fn copy(&self, partition: PartitionId, holders: &[NodeId], id: ChunkId) -> Result<(), RegionError> {
-        let bytes = self.chunk(partition, id).await?;
-        let place = place_in(&self.storing).await;
-        self.region.store_chunk(holders, &bytes, place).await.map(drop)
-    }
-}
-
-fn too_many(_: tokio::time::error::Elapsed) -> RegionError {
-    let reason = "this node has as many uploads under way as it may; try again in a second";
-    RegionError::Overloaded(reason.to_owned())
 }
 
 /// What an object is made of.
@@ -177,6 +168,7 @@ enum Named {
 /// Bytes on their way into the region.
 struct Upload<'a> {
     objects: &'a Objects,
+    admission: &'a Admission,
     partition: PartitionId,
     /// The nodes that are to have them.
     holders: Vec<NodeId>,
@@ -187,10 +179,11 @@ struct Upload<'a> {
 }
 
 impl<'a> Upload<'a> {
-    fn new(objects: &'a Objects, bucket: &Namespace, key: &Key) -> Self {
+    fn new(objects: &'a Objects, bucket: &Namespace, key: &Key, admission: &'a Admission) -> Self {
         let partition = objects.partition(bucket, key);
         Self {
             objects,
+            admission,
             partition,
             holders: objects.region.chunk_holders(partition),
             named: Vec::new(),
@@ -214,7 +207,7 @@ impl<'a> Upload<'a> {
             self.settle_first().await?;
         }
         let len = u32::try_from(bytes.len()).expect("a chunk has a megabyte at most");
-        let place = place_in(&self.objects.storing).await;
+        let place = self.admission.acquire(Queue::StoredChunks).await;
         let stored = self.objects.region.store_chunk(&self.holders, &bytes, place);
         self.storing.push_back((len, stored.boxed()));
         Ok(())
@@ -261,9 +254,25 @@ impl<'a> Upload<'a> {
         })
     }
 
+    /// Returns a future that stores an existing chunk on the nodes of this upload's partition.
+    fn copy(&self, id: ChunkId) -> impl Future<Output = Result<(), RegionError>> + use<'a> {
+        let (objects, admission) = (self.objects, self.admission);
+        let (partition, holders) = (self.partition, self.holders.clone());
+        async move {
+            // Acquired before the read, so that waiting copies hold no memory.
+            let permit = admission.acquire(Queue::StoredChunks).await;
+            let bytes = objects.chunk(partition, id).await?;
+            objects
+                .region
+                .store_chunk(&holders, &bytes, permit)
+                .await
+                .map(drop)
+        }
+    }
+
     /// Has a majority of the nodes get the chunks that too few of them have: they were stored for another key or in another region.
     async fn bring(&mut self, needed: Vec<ChunkId>) -> Result<(), RegionError> {
-        let (objects, partition, holders) = (self.objects, self.partition, &self.holders);
+        let (objects, holders) = (self.objects, &self.holders);
         let sources: Vec<ChunkSource> = holders.iter().copied().map(ChunkSource::Node).collect();
         for ids in needed.chunks(limits::CHUNK_PAGE_MAX) {
             let asking = sources
@@ -275,7 +284,7 @@ impl<'a> Upload<'a> {
                 has.filter(|has| *has).count() < holders.len() / 2 + 1
             };
             let lacking = (0..ids.len()).filter(is_lacking).map(|place| ids[place]);
-            let copying: Vec<_> = lacking.map(|id| objects.copy(partition, holders, id)).collect();
+            let copying: Vec<_> = lacking.map(|id| self.copy(id)).collect();
             let mut copying = stream::iter(copying).buffer_unordered(limits::UPLOAD_CHUNKS_MAX);
             while let Some(copied) = copying.next().await {
                 copied?;
@@ -331,7 +340,7 @@ impl<'a> Upload<'a> {
         if chunks.is_empty() {
             return Ok(None);
         }
-        let place = place_in(&self.objects.storing).await;
+        let place = self.admission.acquire(Queue::StoredChunks).await;
         let bytes = manifest::encode(&chunks);
         let stored = self.objects.region.store_chunk(&self.holders, &bytes, place);
         let id = stored.await?;

@@ -15,6 +15,7 @@ const TEXT: &str = "text/plain; version=0.0.4; charset=utf-8";
 const OPEN_METRICS: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
 
 pub(super) async fn get(api: &Api, headers: &HeaderMap) -> Result<Response<Body>, Problem> {
+    api.region.context().access.throttle_anonymous().await;
     let text = api.region.metrics();
     let (media_type, text) = if prefers_open_metrics(headers) {
         (OPEN_METRICS, text)

@@ -22,10 +22,11 @@ use crate::api::s3::errors::{error, of_name, of_problem, of_region};
 use crate::api::s3::headers::header_text;
 use crate::api::s3::permissions::{Attempt, permission, set_upload_values};
 use crate::api::s3::{guard, rewriting, tags};
+use crate::api::server;
 use crate::auth::audit::Call as AuditedCall;
 use crate::context::admissions::Admission;
 use crate::context::errors::RegionError;
-use crate::context::key_usage::count_request;
+use crate::context::key_usage::{KeyUsage, count_request};
 use crate::context::views::{Answer, ObjectView};
 use crate::model::access::{Grant, Principal, Role};
 use crate::model::bucket::ObjectQuery;
@@ -45,13 +46,18 @@ impl Call {
         self.temporary.get()?.policy.as_ref()
     }
 
-    fn allows(&self, caller: &Caller, asked: &policy::Asked<'_>, context: &RequestContext) -> bool {
-        let (node, grant) = (self.api.region.context(), Some(&caller.grant));
-        let is_within = |policy| {
-            node.asker(caller.principal, grant, context)
-                .is_within(asked, policy)
-        };
-        node.allows(caller.principal, grant, asked, context) && self.session_policy().is_none_or(is_within)
+    fn allows(
+        &self,
+        caller: &Caller,
+        asked: &policy::Asked<'_>,
+        context: &RequestContext,
+    ) -> Result<bool, S3Error> {
+        let (node, who) = (self.api.region.context(), (caller.principal, Some(&caller.grant)));
+        let allowed = node.evaluate(&self.policy_budget, who, context, |asker| {
+            let is_within = |policy| asker.is_within(asked, policy);
+            node.may(asker, asked) && self.session_policy().is_none_or(is_within)
+        });
+        allowed.map_err(of_region)
     }
 
     fn denied(&self, caller: &Caller, what: &str) -> S3Error {
@@ -110,12 +116,12 @@ impl Call {
         });
         let may_be_listed = has_acls && asked.permission.is_given_by_objects();
         if let Some(name) = attempt.key
-            && (policies.any(Policy::looks_at_tags) || may_be_listed && !is_allowed(&context))
+            && (policies.any(Policy::looks_at_tags) || may_be_listed && !is_allowed(&context)?)
             && let Some(found) = self.object_now(attempt, name, admission).await?
         {
             context.values.extend(said_of(&found));
         }
-        match is_allowed(&context) {
+        match is_allowed(&context)? {
             true => Ok(context),
             false => Err(self.refusal(attempt, caller, admission).await),
         }
@@ -168,7 +174,7 @@ impl Call {
     ) -> Result<(), S3Error> {
         let caller = &self.asked().caller;
         let asked = policy::Asked::of(permission, bucket, key.map(Key::as_str));
-        match self.allows(caller, &asked, context) {
+        match self.allows(caller, &asked, context)? {
             true => Ok(()),
             false => Err(self.denied(caller, &permission.to_string())),
         }
@@ -190,7 +196,7 @@ impl Call {
             let mut context = access::policy_context(&self.head.headers, &self.head.extensions);
             context.values.push((ConditionKey::Prefix, name.to_owned()));
             let listing = policy::Asked::of(Permission::ListBucket, attempt.bucket, None);
-            if self.allows(caller, &listing, &context)
+            if self.allows(caller, &listing, &context).unwrap_or(false)
                 && let Ok(None) = self.object_now(attempt, name, admission).await
             {
                 return no_such_key();
@@ -264,6 +270,22 @@ impl Call {
 
     /// Who asks, and what they may do. `asker` becomes who that is also where they are refused.
     pub(super) fn caller(&self, asker: &mut Principal) -> Result<Caller, S3Error> {
+        let caller = self.identify(asker)?;
+        self.claim_connection(caller.principal, caller.usage.as_ref())?;
+        Ok(caller)
+    }
+
+    /// Counts the connection for the client. Fails with 503 if it is above the connection limit.
+    pub(super) fn claim_connection(
+        &self,
+        principal: Principal,
+        usage: Option<&Arc<KeyUsage>>,
+    ) -> Result<(), S3Error> {
+        let owner = access::connection_owner(principal, usage);
+        server::claim_connection(&self.head.extensions, owner).map_err(|full| of_problem(&full))
+    }
+
+    fn identify(&self, asker: &mut Principal) -> Result<Caller, S3Error> {
         let shown = self.signer.lock().holder.take();
         let Some((id, holder)) = shown else {
             return self.stranger();
@@ -299,7 +321,7 @@ impl Call {
                 namespaces: Some(BTreeSet::new()),
                 ..Grant::of(Role::Reader)
             },
-            usage: None,
+            usage: Some(Arc::clone(&strangers.strangers_usage)),
         })
     }
 
@@ -474,7 +496,8 @@ async fn check_document(
     let body = decoded.clone().unwrap_or(body);
     verify_document(call, operation, &body, trailers.as_ref())?;
     // `>`: exactly so many are taken.
-    if body.iter().filter(|byte| **byte == b'<').count() > limits::S3_DOCUMENT_TAGS_MAX {
+    let tags = body.iter().filter(|byte| **byte == b'<').count();
+    if tags > limits::S3_DOCUMENT_TAGS_MAX {
         let detail = "the document has more elements than any that S3 knows";
         return Err(error(S3ErrorCode::MalformedXML, detail));
     }
@@ -484,6 +507,12 @@ async fn check_document(
     if readable.len() > limits::S3_DOCUMENT_BYTES_MAX {
         let detail = "the document is too long when its text stands in it without CDATA: send several";
         return Err(error(S3ErrorCode::EntityTooLarge, detail));
+    }
+    // The parsed document stays in memory while the request runs. Empty elements have one tag.
+    let elements = tags - body.windows(2).filter(|pair| pair == b"</").count();
+    let parsed_bytes = readable.len() + decoded.as_ref().map_or(0, Bytes::len) + elements * limits::S3_ELEMENT_BYTES;
+    if parsed_bytes > 0 {
+        admission.count_body(parsed_bytes).map_err(of_region)?;
     }
     // s3s cannot parse a framed document. It verifies the chunk signatures in `rewriting`.
     Ok((!readable.is_empty()).then(|| Bytes::from(readable)).or(decoded))

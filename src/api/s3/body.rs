@@ -11,8 +11,9 @@ use parking_lot::Mutex;
 use s3s::S3Error;
 
 use crate::api::body::RequestBody;
+use crate::api::s3::call::Call;
 use crate::api::s3::chunked::{Framing, Reframer};
-use crate::api::s3::errors;
+use crate::api::s3::{errors, forms};
 use crate::context::admissions::Admission;
 use crate::model::limits;
 
@@ -67,8 +68,10 @@ enum Source {
 struct Shared {
     /// None while somebody reads it, and when that was given up.
     source: Option<Source>,
-    /// What comes before that.
-    beginning: Bytes,
+    /// Pieces that were read and put back. They precede `source`.
+    put_back: VecDeque<Bytes>,
+    /// Counts the file of a form until the request ends.
+    form_admission: Option<Admission>,
     /// Nobody has read any of it.
     is_untouched: bool,
     /// For whom counts what the library keeps of it, and how much was counted.
@@ -155,21 +158,26 @@ impl SharedBody {
         Ok(bytes)
     }
 
-    /// Puts something in place of its first bytes, which were read.
-    pub(super) fn replace_beginning(&self, bytes: usize, beginning: Bytes) {
+    /// Makes the fields of a form and the start of its file the next pieces to be read.
+    pub(super) fn put_back(&self, fields: Bytes, file: Bytes) {
+        let pieces = [fields, file].into_iter().filter(|piece| !piece.is_empty());
+        self.0.lock().put_back.extend(pieces);
+    }
+
+    /// Counts bytes of a form's file against the share of its sender.
+    fn count_form_file(&self, call: &Call, bytes: usize) -> Result<(), S3Error> {
         let mut shared = self.0.lock();
-        let shared = &mut *shared;
-        if let Some(Source::Read(read)) = &mut shared.source {
-            *read = read.slice(bytes..);
-            shared.beginning = beginning;
-        }
+        let admission = match &mut shared.form_admission {
+            Some(admission) => admission,
+            empty => empty.insert(forms::admit_file(call)?),
+        };
+        admission.count_body(bytes).map_err(errors::of_region)
     }
 
     /// The next piece of it; none at the end.
-    async fn next(&self) -> Result<Option<Bytes>, S3Error> {
-        let beginning = std::mem::take(&mut self.0.lock().beginning);
-        if !beginning.is_empty() {
-            return Ok(Some(beginning));
+    pub(super) async fn next(&self) -> Result<Option<Bytes>, S3Error> {
+        if let Some(piece) = self.0.lock().put_back.pop_front() {
+            return Ok(Some(piece));
         }
         let (source, piece) = match self.take() {
             Some(Source::Client(mut body)) => {
@@ -193,16 +201,21 @@ impl SharedBody {
     }
 
     /// What the library reads: nothing of it before that.
-    pub(super) fn stream(&self, headers: &HeaderMap) -> s3s::Body {
+    ///
+    /// `form` is the request if its body is a form whose fields have been put back.
+    pub(super) fn stream(&self, headers: &HeaderMap, form: Option<Arc<Call>>) -> s3s::Body {
         let is_empty = matches!(&self.0.lock().source, Some(Source::Client(body)) if !body.is_unread());
         // The library wants to know how long a body is, and most requests have none.
-        if is_empty {
+        if is_empty && form.is_none() {
             return s3s::Body::empty();
         }
+        let (framing, fields) = (framing_of(headers), self.0.lock().put_back.pop_front());
         let reading = Reading {
             body: self.clone(),
-            reframer: framing_of(headers).map(Reframer::new),
-            ready: VecDeque::new(),
+            is_signed: framing == Some(Framing::Signed),
+            reframer: framing.map(Reframer::new),
+            form,
+            ready: fields.into_iter().collect(),
         };
         let pieces = stream::try_unfold(reading, |mut reading| async move {
             let piece = reading.next().await;
@@ -238,6 +251,9 @@ struct Reading {
     body: SharedBody,
     /// Of one that is sent in chunks.
     reframer: Option<Reframer>,
+    /// Whether the chunks are signed, in which case s3s buffers each until it is complete.
+    is_signed: bool,
+    form: Option<Arc<Call>>,
     ready: VecDeque<Bytes>,
 }
 
@@ -254,8 +270,21 @@ impl Reading {
                 }
                 return Ok(None);
             };
+            // Pieces that s3s buffers are copied, because a tiny slice would keep a whole socket
+            // buffer alive without being counted for it.
+            if let Some(call) = &self.form {
+                self.body
+                    .count_form_file(call, piece.len() + size_of::<Bytes>())?;
+                self.ready
+                    .extend(piece.chunks(PIECE_BYTES).map(Bytes::copy_from_slice));
+                continue;
+            }
             let Some(reframer) = &mut self.reframer else {
                 return Ok(Some(piece));
+            };
+            let piece = match self.is_signed {
+                true => Bytes::copy_from_slice(&piece),
+                false => piece,
             };
             let mut framed = Vec::new();
             reframer.take(piece, &mut framed)?;
@@ -281,7 +310,7 @@ mod tests {
         let body = SharedBody::new(RequestBody::new(body, Duration::from_secs(60)));
         let admission = Admissions::default().admit(0, None).unwrap();
         body.read(&admission, 3 * PIECE_BYTES).await.unwrap();
-        let pieces = body.stream(&HeaderMap::new());
+        let pieces = body.stream(&HeaderMap::new(), None);
         let pieces: Vec<usize> = pieces.map(|piece| piece.unwrap().len()).collect().await;
         assert_eq!(pieces, [PIECE_BYTES, PIECE_BYTES, 1]);
     }

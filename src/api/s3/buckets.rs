@@ -1,8 +1,8 @@
 //! Buckets: which there are, and whether they keep versions. Each is a namespace whose home region decides about conditional writes: that which
 //! its creator has named, if the cluster has it, or the one that was asked.
 
-use std::cell::Cell;
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
 use s3s::dto::{
     Bucket as ListedBucket, BucketVersioningStatus, CreateBucketInput, CreateBucketOutput,
@@ -21,7 +21,7 @@ use crate::model::bucket::{ACL, Bucket, BucketChange, Versioning};
 use crate::model::ids::{Namespace, RegionId};
 use crate::model::limits;
 use crate::model::namespace::NamespaceChange;
-use crate::model::policy::{self, Asker, Permission, RequestContext};
+use crate::model::policy::{self, Permission, RequestContext};
 use crate::model::request::{Action, Request};
 use crate::ports::clock::Clock as _;
 
@@ -180,21 +180,20 @@ pub(super) async fn location(call: &Call) -> S3Result<S3Response<GetBucketLocati
 }
 
 /// Those that whoever asks may list, by the names that he has for them. As with S3 the policies of buckets say nothing of that.
-pub(super) fn list(call: &Call, input: ListBucketsInput) -> S3Response<ListBucketsOutput> {
-    let Asked { caller, context, .. } = call.asked();
-    let asker = Asker {
-        principal: caller.principal,
-        grant: Some(&caller.grant),
+pub(super) async fn list(call: &Call, input: ListBucketsInput) -> S3Result<S3Response<ListBucketsOutput>> {
+    let Asked {
+        caller,
         context,
-        now: call.api.region.context().clock.now(),
-        steps: Cell::new(limits::POLICY_STEPS_MAX),
-    };
+        admission,
+        ..
+    } = call.asked();
+    admission.throttle().await;
     let prefix = input.prefix.unwrap_or_default();
     let after = input.continuation_token.unwrap_or_default();
     let most = input.max_buckets.and_then(|most| usize::try_from(most).ok());
     let most = most.unwrap_or(limits::S3_BUCKETS_LISTED_MAX);
     let buckets = call.api.region.buckets();
-    let buckets = buckets.iter().filter_map(|(namespace, bucket)| {
+    let show = |asker: &policy::Asker<'_>, (namespace, bucket): &(Namespace, Arc<Bucket>)| {
         let name = caller.grant.name_of(namespace)?;
         // Whoever has the cluster sees those of tenants, which no path of S3 can name.
         let is_wanted = !name.contains('/') && name.starts_with(&prefix) && *name > *after;
@@ -208,18 +207,22 @@ pub(super) fn list(call: &Call, input: ListBucketsInput) -> S3Response<ListBucke
             creation_date: Some(time(bucket.created)),
             bucket_region: bucket.documents.get(LOCATION).cloned(),
         })
+    };
+    let (node, who) = (call.api.region.context(), (caller.principal, Some(&caller.grant)));
+    let buckets = node.evaluate(&call.policy_budget, who, context, |asker| {
+        buckets.iter().filter_map(|bucket| show(asker, bucket)).collect()
     });
-    let mut buckets: Vec<ListedBucket> = buckets.collect();
+    let mut buckets: Vec<ListedBucket> = buckets.map_err(of_region)?;
     // `>`: exactly so many fit.
     let is_cut = buckets.len() > most;
     buckets.truncate(most);
     let last = buckets.last().and_then(|bucket| bucket.name.clone());
-    S3Response::new(ListBucketsOutput {
+    Ok(S3Response::new(ListBucketsOutput {
         owner: Some(owner(&owner_of(caller.principal))),
         continuation_token: last.filter(|_| is_cut),
         prefix: Some(prefix).filter(|prefix| !prefix.is_empty()),
         buckets: Some(buckets),
-    })
+    }))
 }
 
 pub(super) async fn versioning(call: &Call) -> S3Result<S3Response<GetBucketVersioningOutput>> {

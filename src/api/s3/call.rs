@@ -26,6 +26,7 @@ use crate::api::s3::permissions::Attempt;
 use crate::auth::temporary::TemporaryKey;
 use crate::context::admissions::Admission;
 use crate::context::errors::RegionError;
+use crate::context::policies::PolicyBudget;
 use crate::context::views::{Answer, ObjectView};
 use crate::model::bucket::{Bucket, ObjectQuery};
 use crate::model::hlc::WallTime;
@@ -66,6 +67,10 @@ pub(super) struct Call {
     /// What the library gets in place of the document of the request, which it cannot read as it is: see `rewriting`.
     pub(super) document: OnceLock<Bytes>,
     pub(super) audited: Mutex<Option<Box<Audited>>>,
+    /// Shared by all access checks of the request, including those for each key of a bulk delete.
+    pub(super) policy_budget: PolicyBudget,
+    /// Shared by the repeated checks in [`Self::execute`], which cost as much as the first ones.
+    recheck_budget: PolicyBudget,
 }
 
 /// A bucket that is there.
@@ -123,6 +128,8 @@ impl Call {
             asked: OnceLock::new(),
             document: OnceLock::new(),
             audited: Mutex::default(),
+            policy_budget: PolicyBudget::default(),
+            recheck_budget: PolicyBudget::default(),
         }
     }
 
@@ -227,9 +234,10 @@ impl Call {
             ..request
         };
         // The key may have ended since it was let through: a large body takes its time.
-        if let Some(objection) = self.api.region.context().objection(&request) {
-            return Err(RegionError::NotAllowed(objection));
-        }
+        self.api
+            .region
+            .context()
+            .authorize(&request, &self.recheck_budget)?;
         // Boxed: it is large, and everything that an operation does is around it.
         Box::pin(self.api.objects.execute(request, &asked.admission)).await
     }

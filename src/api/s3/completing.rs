@@ -184,7 +184,11 @@ pub(super) async fn complete(
         .await?;
     let chosen = chosen(&named, &parts, &begun.1)?;
     let mut version = whole(&begun.1, &chosen, &input)?;
-    let joined = call.api.objects.join(&bucket.name, &key, &chosen).await;
+    let joined = call
+        .api
+        .objects
+        .join(&bucket.name, &key, &chosen, &call.asked().admission)
+        .await;
     let stored = joined.map_err(of_region)?;
     version.bytes = stored.bytes.clone();
     let (etag, sums) = (version.etag.clone(), checksums::shown(&version.checksums));
@@ -349,7 +353,9 @@ async fn repeated(
     // Whoever has completed it in another region may have heard of no success, and this one may lack its bytes.
     let parts = [Arc::clone(&current.version)];
     let (objects, timeout) = (&call.api.objects, call.api.settings.write_timeout);
-    let joined = objects.join(&bucket.name, key, &parts).await;
+    let joined = objects
+        .join(&bucket.name, key, &parts, &call.asked().admission)
+        .await;
     joined.map_err(of_region)?;
     // It removes nothing, and waits for other regions as the write did that has.
     write_parts(call, bucket, key, Vec::new(), vec![row(&input.upload_id, 0)?]).await?;

@@ -103,7 +103,13 @@ pub(super) async fn store_range(
     seen: impl FnMut(&[u8]) + Send,
 ) -> Result<Stored, S3Error> {
     let objects = &call.api.objects;
-    let bytes = objects.open(&source.bucket.name, &source.key, &source.view.version, range);
+    let bytes = objects.open(
+        &source.bucket.name,
+        &source.key,
+        &source.view.version,
+        range,
+        &call.asked().admission,
+    );
     let bytes = bytes.await.map_err(of_region)?;
     let storing = objects.store(&bucket.name, key, bytes, seen, &call.asked().admission);
     storing.await.map_err(|failed| match failed {
@@ -237,7 +243,11 @@ async fn store(
     };
     if wanted.is_none() && source.is_at(bucket, key) {
         let parts = [Arc::clone(&source.view.version)];
-        let joined = call.api.objects.join(&bucket.name, key, &parts).await;
+        let joined = call
+            .api
+            .objects
+            .join(&bucket.name, key, &parts, &call.asked().admission)
+            .await;
         return joined.map_err(of_region);
     }
     if copy.size > limits::OBJECT_UPLOAD_BYTES_MAX {

@@ -14,6 +14,10 @@ use crate::api::s3::{bucket_in_host, documents, guard};
 use crate::model::access::AccessKeyId;
 use crate::model::bucket::Bucket;
 use crate::model::ids::Namespace;
+use crate::model::limits;
+
+/// Rules above this size are parsed and matched only after other tasks have run.
+const THROTTLED_RULES_BYTES_MIN: usize = 4 * 1024;
 
 /// What a page wants to do.
 struct Wanted<'a> {
@@ -35,19 +39,20 @@ fn fits(pattern: &str, text: &str) -> bool {
 }
 
 fn rule<'a>(rules: &'a CORSConfiguration, wanted: &Wanted<'_>) -> Option<&'a CORSRule> {
+    let headers: Vec<String> = wanted
+        .headers
+        .iter()
+        .map(|name| name.to_ascii_lowercase())
+        .collect();
     rules.cors_rules.iter().find(|rule| {
-        let allowed = rule.allowed_headers.as_deref().unwrap_or_default();
-        let is_allowed = |header: &&str| {
-            let header = header.to_ascii_lowercase();
-            allowed
-                .iter()
-                .any(|allowed| fits(&allowed.to_ascii_lowercase(), &header))
-        };
+        let allowed = rule.allowed_headers.iter().flatten();
+        let allowed: Vec<String> = allowed.map(|name| name.to_ascii_lowercase()).collect();
+        let is_allowed = |header: &String| allowed.iter().any(|allowed| fits(allowed, header));
         rule.allowed_origins
             .iter()
             .any(|origin| fits(origin, wanted.origin))
             && rule.allowed_methods.iter().any(|method| method == wanted.method)
-            && wanted.headers.iter().all(is_allowed)
+            && headers.iter().all(is_allowed)
     })
 }
 
@@ -104,9 +109,16 @@ impl Call {
         read(&self.meant(own, name))
     }
 
-    fn cors_rules(&self) -> Option<CORSConfiguration> {
+    async fn cors_rules(&self) -> Option<CORSConfiguration> {
         let bucket = self.named_bucket()?;
-        documents::parsed(bucket.documents.get("cors")?).ok()
+        let document = bucket.documents.get("cors")?;
+        if document.len() > THROTTLED_RULES_BYTES_MIN {
+            match self.asked.get() {
+                Some(asked) => asked.admission.throttle().await,
+                None => self.api.region.context().access.throttle_anonymous().await,
+            }
+        }
+        documents::parsed(document).ok()
     }
 }
 
@@ -114,7 +126,7 @@ impl Call {
 ///
 /// # Errors
 /// 403 where no rule allows it.
-pub(super) fn preflight(call: &Call) -> Result<Response<Body>, S3Error> {
+pub(super) async fn preflight(call: &Call) -> Result<Response<Body>, S3Error> {
     let origin = call.said(header::ORIGIN);
     let method = call.said(header::ACCESS_CONTROL_REQUEST_METHOD);
     let (Some(origin), Some(method)) = (origin, method) else {
@@ -131,9 +143,16 @@ pub(super) fn preflight(call: &Call) -> Result<Response<Body>, S3Error> {
     let wanted = Wanted {
         origin,
         method,
-        headers: headers.collect(),
+        headers: headers.take(limits::HEADERS_MAX + 1).collect(),
     };
-    let rules = call.cors_rules();
+    if wanted.headers.len() > limits::HEADERS_MAX {
+        let detail = format!(
+            "Access-Control-Request-Headers lists more than {} headers",
+            limits::HEADERS_MAX
+        );
+        return Err(error(S3ErrorCode::InvalidRequest, detail));
+    }
+    let rules = call.cors_rules().await;
     let rule = rules.as_ref().and_then(|rules| rule(rules, &wanted));
     let rule = rule.ok_or_else(|| {
         let detail = "CORSResponse: this CORS request is not allowed, by the rules that the bucket has";
@@ -150,7 +169,7 @@ pub(super) fn preflight(call: &Call) -> Result<Response<Body>, S3Error> {
 }
 
 /// Lets a page read the answer to its request, if a rule says so.
-pub(super) fn allow(call: &Call, response: &mut Response<Body>) {
+pub(super) async fn allow(call: &Call, response: &mut Response<Body>) {
     // Most requests come from no page.
     let Some(origin) = call
         .said(header::ORIGIN)
@@ -165,7 +184,7 @@ pub(super) fn allow(call: &Call, response: &mut Response<Body>) {
         method: named.unwrap_or(call.head.method.as_str()),
         headers: Vec::new(),
     };
-    let rules = call.cors_rules();
+    let rules = call.cors_rules().await;
     if let Some(rule) = rules.as_ref().and_then(|rules| rule(rules, &wanted)) {
         tell(rule, &wanted, response.headers_mut());
     }

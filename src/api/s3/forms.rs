@@ -5,24 +5,26 @@
 //! not find as it is found here would have been checked by nobody.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
 use axum::http::request::Parts;
 use axum::http::{HeaderMap, HeaderName, HeaderValue, Method, header};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
+use bytes::BytesMut;
 use s3s::dto::Tagging;
 use s3s::post_policy::{PostPolicy, PostPolicyCondition};
 use s3s::xml::{Deserialize as _, Deserializer};
 use s3s::{S3Error, S3ErrorCode, S3Result};
 use serde_json::Value;
-use tokio::sync::SemaphorePermit;
 
 use crate::api::s3::call::Call;
 use crate::api::s3::errors::{error, of_region};
 use crate::api::s3::headers::{KEPT, header_text};
 use crate::api::s3::{guard, rewriting, tags};
-use crate::context::admissions::Admissions;
-use crate::context::errors::RegionError;
+use crate::api::server::Connection;
+use crate::context::admissions::Admission;
+use crate::model::access::Principal;
 use crate::model::limits;
 
 /// What stands for the name of the file, in any field.
@@ -58,24 +60,63 @@ fn malformed() -> S3Error {
     error(S3ErrorCode::MalformedPOSTRequest, detail)
 }
 
-/// Reads a form, which the library keeps in memory before anybody knows who has sent it. Returns the room that it has.
-pub(super) async fn read(call: &Call) -> S3Result<SemaphorePermit<'_>> {
+/// Reads the fields of a form. The file is read later, after s3s has verified the signature.
+///
+/// Like a request head, the fields count against the connection and against no share. Anonymous
+/// clients that have exhausted their share therefore cannot block signed forms.
+pub(super) async fn read(call: &Call) -> S3Result<()> {
     check_head(&call.head)?;
-    let bytes_max = limits::S3_FORM_BYTES_MAX + limits::S3_FORM_FIELDS_BYTES_MAX;
     let length = header_text(&call.head.headers, header::CONTENT_LENGTH);
     let length = length.and_then(|length| length.parse::<usize>().ok());
-    // Browsers say how long it is.
-    let bytes = length.unwrap_or(bytes_max).min(bytes_max);
-    let room = u32::try_from(bytes / 1024 + 1).unwrap_or(u32::MAX);
-    let room = call.api.room_for_forms.try_acquire_many(room).map_err(|_| {
-        let full = "this node works on as many forms as it may; try again in a second";
-        of_region(RegionError::Overloaded(full.to_owned()))
-    })?;
-    // It takes nobody's place.
-    let admission = Admissions::default().admit(0, None).map_err(of_region)?;
-    let form = call.body.read(&admission, bytes).await?;
-    Fields::of(&form).ok_or_else(malformed)?.prepare(call)?;
-    Ok(room)
+    if length.is_some_and(|length| length > limits::S3_FORM_BYTES_MAX + limits::S3_FORM_FIELDS_BYTES_MAX) {
+        let detail = format!(
+            "the file of a form may have at most {} bytes: use PUT",
+            limits::S3_FORM_BYTES_MAX
+        );
+        return Err(error(S3ErrorCode::EntityTooLarge, detail));
+    }
+    let mut connection = call.head.extensions.get::<Arc<Connection>>();
+    let (mut start, mut parsed_bytes) = (BytesMut::new(), 0);
+    loop {
+        let piece = call.body.next().await?;
+        start.extend_from_slice(piece.as_deref().unwrap_or_default());
+        let is_last = piece.is_none() || start.len() >= limits::S3_FORM_FIELDS_BYTES_MAX;
+        // Parsing only when the size has doubled keeps the work linear for tiny pieces.
+        if is_last || start.len() > 2 * parsed_bytes {
+            parsed_bytes = start.len();
+            if let Some(fields) = Fields::of(&start) {
+                let written = fields.prepare(call)?;
+                let file = start.split_off(fields.len);
+                call.body.put_back(written.into(), file.freeze());
+                return Ok(());
+            }
+            if is_last {
+                return Err(malformed());
+            }
+        }
+        if parsed_bytes > limits::CONNECTION_FREE_BYTES / 2
+            && let Some(connection) = connection.take()
+        {
+            connection.hold_large_head();
+        }
+    }
+}
+
+/// Admits the file of a form, which s3s buffers before it checks access.
+///
+/// s3s verifies the signature between looking up the key and reading the file. A key that is
+/// recorded in the signer at this point has therefore been authenticated.
+pub(super) fn admit_file(call: &Call) -> S3Result<Admission> {
+    let signer = call.signer.lock();
+    let (principal, usage) = match &signer.holder {
+        Some((id, holder)) => (Principal::Key(*id), &holder.usage),
+        None => (
+            Principal::Stranger,
+            &call.api.region.context().access.strangers_usage,
+        ),
+    };
+    call.claim_connection(principal, Some(usage))?;
+    call.api.region.admit(0, Some(usage)).map_err(of_region)
 }
 
 /// The fields of a form as s3s checks them against its policy: names are in lowercase, the file
@@ -204,8 +245,8 @@ impl<'a> Fields<'a> {
         values.find(|(known, _)| known == name).map(|(_, value)| *value)
     }
 
-    /// Does what the library leaves out.
-    fn prepare(&self, call: &Call) -> Result<(), S3Error> {
+    /// Applies the checks that s3s omits, and returns the fields in canonical form.
+    fn prepare(&self, call: &Call) -> Result<String, S3Error> {
         let is_signed = ["signature", "x-amz-signature"]
             .iter()
             .any(|name| self.value(name).is_some());
@@ -229,9 +270,7 @@ impl<'a> Fields<'a> {
         let values = values.map(|(name, value)| (name.clone(), value.replace(FILE_NAME, self.file_name)));
         // It is read once.
         let _ = call.form.set(FormFields(values.collect()));
-        let written = self.written().ok_or_else(malformed)?;
-        call.body.replace_beginning(self.len, written.into());
-        Ok(())
+        self.written().ok_or_else(malformed)
     }
 
     /// All that comes before the bytes of the file, with its name in it, so that nobody can read it in two ways. None where that name would end a

@@ -14,6 +14,7 @@ use crate::api::s3::checksums::Algorithm;
 use crate::api::s3::combined;
 use crate::api::s3::errors::{error, not_implemented};
 use crate::api::s3::headers::{format_time, header_text, with_two_digits};
+use crate::model::limits;
 
 /// How a signature of the fourth version begins. With the space: the library takes any name, which could hold what is looked for behind it.
 const ALGORITHM: &str = "AWS4-HMAC-SHA256 ";
@@ -47,7 +48,8 @@ fn headers_in_query(parts: &Parts) -> Vec<(String, String)> {
         return Vec::new();
     }
     let pairs = parts.uri.query().unwrap_or_default().split('&');
-    let pairs = pairs.map(|pair| {
+    // `check` rejects a request that has more.
+    let pairs = pairs.take(limits::S3_PARAMETERS_MAX).map(|pair| {
         let (name, value) = pair.split_once('=').unwrap_or((pair, ""));
         (decoded(name).to_ascii_lowercase(), decoded(value).into_owned())
     });
@@ -79,6 +81,7 @@ fn signed_by_address(parts: &Parts) -> Result<String, S3Error> {
     let mut signed = parameter(parts, "X-Amz-SignedHeaders")
         .unwrap_or_default()
         .into_owned();
+    check_header_list(&signed)?;
     for (name, _) in headers_in_query(parts) {
         if !parts.headers.contains_key(name.as_str()) {
             let detail = format!("the address has a header that can be none: {name}");
@@ -114,6 +117,11 @@ pub(super) fn decoded(text: &str) -> Cow<'_, str> {
 /// # Errors
 /// 400, and 403 where something is not signed that must be.
 pub(super) fn check(parts: &Parts) -> Result<(), S3Error> {
+    let mut parameters = parts.uri.query().unwrap_or_default().split('&');
+    if parameters.nth(limits::S3_PARAMETERS_MAX).is_some() {
+        let detail = format!("the query has more than {} parameters", limits::S3_PARAMETERS_MAX);
+        return Err(error(S3ErrorCode::InvalidArgument, detail));
+    }
     check_letters(&parts.headers)?;
     check_repeated(&parts.headers)?;
     let shown = parts.headers.get_all(header::AUTHORIZATION);
@@ -133,7 +141,7 @@ pub(super) fn check(parts: &Parts) -> Result<(), S3Error> {
             let detail = "only one authorization is allowed: in the query, or in the header Authorization";
             return Err(error(S3ErrorCode::InvalidArgument, detail));
         }
-        Some(shown) => signed_by_header(shown),
+        Some(shown) => signed_by_header(shown)?,
         None if is_presigned => {
             check_expiry(parts)?;
             Some(Cow::Owned(signed_by_address(parts)?))
@@ -220,9 +228,37 @@ fn check_unsigned(parts: &Parts) -> Result<(), S3Error> {
     Ok(())
 }
 
-fn signed_by_header(shown: &[u8]) -> Option<Cow<'_, str>> {
-    let (_, rest) = std::str::from_utf8(shown).ok()?.split_once("SignedHeaders=")?;
-    rest.split(',').next().map(Cow::Borrowed)
+/// Returns the list of signed headers in an `Authorization` header.
+fn signed_by_header(shown: &[u8]) -> Result<Option<Cow<'_, str>>, S3Error> {
+    let text = std::str::from_utf8(shown).unwrap_or_default();
+    let mut lists = text.split("SignedHeaders=").skip(1);
+    let Some(signed) = lists.next().and_then(|rest| rest.split(',').next()) else {
+        return Ok(None);
+    };
+    // A decoy in the credential scope would be checked here, while s3s used the real list.
+    if lists.next().is_some() {
+        let detail = "the Authorization header contains SignedHeaders more than once";
+        return Err(error(S3ErrorCode::AuthorizationHeaderMalformed, detail));
+    }
+    check_header_list(signed)?;
+    Ok(Some(Cow::Borrowed(signed)))
+}
+
+/// Rejects a list of signed headers that repeats a name or is longer than any request.
+///
+/// s3s copies a header's value into the canonical request once per mention, before it verifies the
+/// signature.
+fn check_header_list(signed: &str) -> Result<(), S3Error> {
+    let mut names: Vec<&str> = signed.split(';').take(limits::HEADERS_MAX + 1).collect();
+    names.sort_unstable();
+    if names.len() > limits::HEADERS_MAX || names.windows(2).any(|pair| pair[0] == pair[1]) {
+        let detail = format!(
+            "SignedHeaders must list at most {} headers, and each of them once",
+            limits::HEADERS_MAX
+        );
+        return Err(error(S3ErrorCode::InvalidArgument, detail));
+    }
+    Ok(())
 }
 
 fn check_expiry(parts: &Parts) -> Result<(), S3Error> {

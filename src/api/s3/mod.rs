@@ -83,7 +83,6 @@ use s3s::S3Result;
 use s3s::config::{S3Config, S3ConfigProvider, StaticConfigProvider};
 use s3s::host::{S3Host, VirtualHost};
 use s3s::service::S3ServiceBuilder;
-use tokio::sync::SemaphorePermit;
 use tracing::Instrument as _;
 
 use crate::api::endpoints::Verb;
@@ -154,15 +153,14 @@ pub(super) async fn answer(api: Arc<Api>, request: Request) -> Result<Response<B
 
 async fn respond(call: &Arc<Call>) -> Response<Body> {
     if call.head.method == Method::OPTIONS {
-        return cors::preflight(call).unwrap_or_else(errors::response);
+        return cors::preflight(call).await.unwrap_or_else(errors::response);
     }
     if sts::is_asked(call) {
         return Box::pin(sts::answer(call)).await.unwrap_or_else(errors::response);
     }
-    let _room = match prepare(call).await {
-        Ok(room) => room,
-        Err(error) => return errors::response(error),
-    };
+    if let Err(error) = prepare(call).await {
+        return errors::response(error);
+    }
     loop {
         let response = serve(call).await;
         let is_refused = response.status() == StatusCode::FORBIDDEN;
@@ -177,13 +175,22 @@ async fn respond(call: &Arc<Call>) -> Response<Body> {
     }
 }
 
-/// Refuses what the library must not see, and reads what it would keep in memory. That has room for as long as what is returned.
-async fn prepare(call: &Call) -> S3Result<Option<SemaphorePermit<'_>>> {
+/// Rejects requests that s3s must not see, and reads the fields of a form.
+async fn prepare(call: &Call) -> S3Result<()> {
     guard::check(&call.head)?;
     match forms::is_form(&call.head) {
-        true => forms::read(call).await.map(Some),
-        false => Ok(None),
+        true => forms::read(call).await,
+        false => Ok(()),
     }
+}
+
+/// Counts a large response to a read, such as a listing, against the client's share.
+async fn counted(call: &Call, response: Response<Body>) -> Response<Body> {
+    let Some(asked) = call.asked.get().filter(|_| call.head.method == Method::GET) else {
+        return response;
+    };
+    let counted = crate::api::answer::counted(response, &asked.admission).await;
+    counted.unwrap_or_else(|problem| errors::response(errors::of_problem(&problem)))
 }
 
 /// The library, for one request.
@@ -201,13 +208,26 @@ fn library(call: &Arc<Call>) -> S3ServiceBuilder {
 async fn serve(call: &Arc<Call>) -> Response<Body> {
     let mut library = library(call);
     library.set_route(Rewriting(Arc::clone(call)));
-    let (mut head, body) = (call.head.clone(), call.body.stream(&call.head.headers));
+    let (mut head, body) = (
+        call.head.clone(),
+        call.body.stream(
+            &call.head.headers,
+            forms::is_form(&call.head).then(|| Arc::clone(call)),
+        ),
+    );
     if let Some(time) = guard::signing_time(&head.headers) {
         head.headers.insert(guard::DATE_HEADER, time);
     }
     let request = Request::from_parts(head, body);
     match library.build().call(request).await {
-        Ok(response) => response.map(Body::new),
+        // s3s reports every failure to read a form as a malformed request.
+        Ok(response) => match forms::is_form(&call.head)
+            .then(|| call.body.take_failure())
+            .flatten()
+        {
+            Some(failure) => errors::response(failure),
+            None => counted(call, response.map(Body::new)).await,
+        },
         Err(_) => {
             tracing::error!("an answer over S3 could not be written as XML");
             errors::response(errors::internal())
@@ -229,7 +249,7 @@ async fn finish(call: &Call, response: &mut Response<Body>) {
         *response.body_mut() = Body::empty();
         response.headers_mut().remove(header::CONTENT_TYPE);
     }
-    cors::allow(call, response);
+    cors::allow(call, response).await;
     let is_refused = response.status().is_client_error() || response.status().is_server_error();
     let headers = response.headers_mut();
     if is_refused && !headers.contains_key(header::CONTENT_TYPE) {

@@ -34,7 +34,7 @@ impl S3 for Operations {
     }
 
     async fn list_buckets(&self, request: Asked<dto::ListBucketsInput>) -> Told<dto::ListBucketsOutput> {
-        Ok(buckets::list(&self.0, request.input))
+        buckets::list(&self.0, request.input).await
     }
 
     async fn get_bucket_location(

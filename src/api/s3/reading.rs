@@ -288,10 +288,13 @@ pub(super) async fn get(call: &Call, input: GetObjectInput) -> S3Result<S3Respon
     let mut body = None;
     if !reading.range.is_empty() {
         let (bucket, version) = (&reading.bucket.name, &reading.view.version);
-        let opened = call
-            .api
-            .objects
-            .open(bucket, &reading.key, version, reading.range.clone());
+        let opened = call.api.objects.open(
+            bucket,
+            &reading.key,
+            version,
+            reading.range.clone(),
+            &call.asked().admission,
+        );
         let pieces = opened.await.map_err(of_region)?;
         // The request has its place among others until its client has got the last of it.
         let admission = call.asked().admission.clone();

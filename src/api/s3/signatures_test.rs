@@ -17,7 +17,6 @@ use crate::api::test_client::{REGIONS, TestServer};
 use crate::auth::{STRANGER_ID, STRANGER_SECRET};
 use crate::context::access::AccessRules;
 use crate::model::access::Role;
-use crate::model::limits;
 use crate::model::rate_limit::RateLimit;
 use crate::node::NodePorts;
 use crate::node::kit::{ports_on, surface};
@@ -221,22 +220,6 @@ async fn a_stranger_who_is_refused_counts_once() {
         let put = send(&server.node, "PUT /photos/k", &[], "").await;
         refused(&put, status, code);
     }
-}
-
-#[tokio::test(start_paused = true)]
-async fn forms_have_room_of_their_own() {
-    let server = start_with(AccessRules::default()).await;
-    let surface = server.node.surface();
-    let all = u32::try_from(limits::S3_FORMS_BYTES_MAX / 1024).unwrap();
-    let mut taken = surface.0.room_for_forms.try_acquire_many(all).ok();
-    for (status, code) in [(503, "SlowDown"), (404, "NoSuchBucket"), (404, "NoSuchBucket")] {
-        let headers = [("content-type", "multipart/form-data; boundary=x")];
-        let form = form(&[("key", "k")], "hello");
-        let sent = send(&server.node, "POST /photos", &headers, form).await;
-        refused(&sent, status, code);
-        drop(taken.take());
-    }
-    assert_eq!(surface.0.room_for_forms.available_permits(), all as usize);
 }
 
 #[tokio::test(start_paused = true)]

@@ -1,191 +1,414 @@
-//! Who is connected: so many at a time, and so many of one address.
+//! Connection limits of one port, shared fairly between clients (decision 0047).
+//!
+//! A connection's owner is unknown until a request on it is authenticated. Connections above the
+//! limit are therefore accepted into an overflow area. After authentication, such a connection
+//! either displaces one of the client that holds the most, or its request is rejected.
 
-use std::collections::HashMap;
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::net::IpAddr;
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
 
+use parking_lot::Mutex;
+use tokio::task::AbortHandle;
+
 use crate::api::server::progress::Progress;
+use crate::api::server::proxy;
 use crate::model::limits;
+use crate::model::network::IpNetwork;
 
-/// What is allowed to connections.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+/// Weight of an anonymous connection relative to an authenticated one when choosing which to close.
+const ANONYMOUS_WEIGHT: usize = 4;
+
+/// Connection settings of one port.
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ConnectionLimits {
-    /// How many there may be.
+    /// Maximum number of connections that are served.
     pub all: usize,
-    /// How many of them may be of one address.
+    /// Maximum number of those from one client address.
     pub per_address: usize,
-    /// How long one may stand without a request.
+    /// Maximum number of further connections that wait for their first request.
+    pub overflow: usize,
+    /// Time after which a connection without a request is closed.
     pub idle: Duration,
+    /// Peers that may report the client's address. `per_address` applies to their clients instead.
+    pub trusted_proxies: Arc<[IpNetwork]>,
+}
+
+/// Identifies the tenant or access key that a connection is counted for.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct Owner(pub(crate) usize);
+
+impl Owner {
+    /// Anonymous clients, and connections on which no request has been authenticated yet.
+    pub(crate) const ANONYMOUS: Self = Self(0);
+    /// Logins created from `auth.key`.
+    pub(crate) const OPERATOR: Self = Self(1);
+
+    fn load(self, amount: usize) -> usize {
+        amount
+            * if self == Self::ANONYMOUS {
+                ANONYMOUS_WEIGHT
+            } else {
+                1
+            }
+    }
+}
+
+/// The connections that one limit applies to: those of a client network, or all if `None`.
+type Scope = Option<IpAddr>;
+
+/// Number of served connections in a [`Scope`].
+#[derive(Debug, Default)]
+struct Counts {
+    total: usize,
+    by_owner: BTreeMap<Owner, usize>,
 }
 
 #[derive(Debug)]
-pub(super) struct Connections {
-    open: Mutex<Open>,
+struct Entry {
+    progress: Arc<Progress>,
+    task: Option<AbortHandle>,
+    /// `None` for a trusted proxy whose client is not known.
+    network: Option<IpAddr>,
+    owner: Owner,
+    /// Memory that the client holds outside every pool. See [`Connection::hold_buffer`].
+    buffered_bytes: usize,
 }
 
 #[derive(Debug)]
-struct Open {
+struct Table {
     limits: ConnectionLimits,
-    by_address: HashMap<IpAddr, usize>,
-    /// By number; also of those that are turned away.
-    progress: HashMap<u64, Arc<Progress>>,
+    /// All open connections by number, oldest first.
+    entries: BTreeMap<u64, Entry>,
     last_number: u64,
-    turned_away: usize,
-    /// It was logged that there are too many.
-    is_full: bool,
-    /// The next answer of each is its last.
+    counts: HashMap<Scope, Counts>,
+    /// Connections above the limit. They are not included in `counts`.
+    overflow: BTreeSet<u64>,
+    /// Connections with `buffered_bytes`, and the sum of those bytes.
+    buffering: BTreeSet<u64>,
+    buffered_bytes: usize,
+    has_logged_full: bool,
+    /// Set during shutdown: the next response on each connection is its last.
     is_leaving: bool,
 }
 
-impl Open {
-    fn served(&self) -> usize {
-        self.progress.len() - self.turned_away
+fn scopes(network: Option<IpAddr>) -> impl Iterator<Item = Scope> {
+    network.map(Some).into_iter().chain([None])
+}
+
+impl Table {
+    /// Returns the number of connections in a scope, and its limit.
+    fn usage(&self, scope: Scope) -> (usize, usize) {
+        let limit = scope.map_or(self.limits.all, |_| self.limits.per_address);
+        (self.counts.get(&scope).map_or(0, |counts| counts.total), limit)
     }
 
-    fn of(&self, address: IpAddr) -> usize {
-        self.by_address.get(&address).copied().unwrap_or(0)
+    fn full_scope(&self, network: Option<IpAddr>) -> Option<Scope> {
+        scopes(network).find(|scope| {
+            let (count, limit) = self.usage(*scope);
+            count >= limit
+        })
     }
 
-    /// Whether three quarters of what may be are there.
-    fn is_crowded(&self, address: IpAddr) -> bool {
-        let is_much = |count: usize, max: usize| count > max - max / 4;
-        is_much(self.served(), self.limits.all) || is_much(self.of(address), self.limits.per_address)
+    /// Returns whether more than three quarters of either limit are in use.
+    fn is_crowded(&self, network: Option<IpAddr>) -> bool {
+        let mut usage = scopes(network).map(|scope| self.usage(scope));
+        usage.any(|(count, limit)| count > limit - limit / 4)
+    }
+
+    /// Adds a connection to the served ones if it `fits`, and to the overflow area otherwise.
+    fn insert(&mut self, number: u64, entry: Entry, fits: bool) {
+        entry.progress.set_overflow(!fits);
+        if fits {
+            for scope in scopes(entry.network) {
+                let counts = self.counts.entry(scope).or_default();
+                counts.total += 1;
+                *counts.by_owner.entry(entry.owner).or_default() += 1;
+            }
+        } else {
+            self.log_full(entry.network);
+            if self.overflow.len() >= self.limits.overflow
+                && let Some(oldest) = self.overflow.first().copied()
+            {
+                self.close(oldest);
+            }
+            self.overflow.insert(number);
+        }
+        if entry.buffered_bytes > 0 {
+            self.buffering.insert(number);
+            self.buffered_bytes += entry.buffered_bytes;
+        }
+        self.entries.insert(number, entry);
+    }
+
+    fn remove(&mut self, number: u64) -> Option<Entry> {
+        let entry = self.entries.remove(&number)?;
+        self.buffering.remove(&number);
+        self.buffered_bytes -= entry.buffered_bytes;
+        if self.overflow.remove(&number) {
+            return Some(entry);
+        }
+        for scope in scopes(entry.network) {
+            let counts = self.counts.entry(scope).or_default();
+            let of_owner = counts.by_owner.entry(entry.owner).or_default();
+            *of_owner -= 1;
+            if *of_owner == 0 {
+                counts.by_owner.remove(&entry.owner);
+            }
+            counts.total -= 1;
+            if counts.total == 0 {
+                self.counts.remove(&scope);
+            }
+        }
+        Some(entry)
+    }
+
+    fn close(&mut self, number: u64) {
+        if let Some(task) = self.remove(number).and_then(|entry| entry.task) {
+            task.abort();
+        }
+    }
+
+    fn log_full(&mut self, network: Option<IpAddr>) {
+        if !std::mem::replace(&mut self.has_logged_full, true) {
+            tracing::warn!(
+                connections = self.usage(None).0,
+                address = network.map(tracing::field::display),
+                "there are as many HTTP connections as may be (max_connections, \
+                 max_connections_per_address, ulimit -n): the client that holds the most gets 503"
+            );
+        }
+    }
+
+    /// Closes a connection in `scope` of the owner with the highest load, unless `owner` would
+    /// reach that load. Returns whether a connection was closed.
+    fn displace(&mut self, scope: Scope, owner: Owner) -> bool {
+        let Some(Counts { by_owner, .. }) = self.counts.get(&scope) else {
+            return false;
+        };
+        let own_load = owner.load(by_owner.get(&owner).map_or(1, |count| count + 1));
+        let loads = by_owner.iter().map(|(owner, count)| (owner.load(*count), *owner));
+        let Some((_, heaviest)) = loads.max().filter(|(load, _)| *load > own_load) else {
+            return false;
+        };
+        let candidates = self.entries.iter().filter(|(number, entry)| {
+            entry.owner == heaviest
+                && (scope.is_none() || entry.network == scope)
+                && !self.overflow.contains(number)
+        });
+        // Idle connections go first. Anonymous ones go strictly by age, because a new idle
+        // connection may be about to authenticate.
+        let is_spared = |entry: &Entry| heaviest != Owner::ANONYMOUS && entry.progress.is_answering();
+        let chosen = candidates
+            .map(|(number, entry)| (is_spared(entry), *number))
+            .min();
+        chosen.is_some_and(|(_, number)| {
+            self.close(number);
+            true
+        })
+    }
+
+    /// Closes connections other than `spared` until their buffers fit the limit, oldest first
+    /// among those of the owner that buffers the most.
+    fn shed_buffers(&mut self, spared: u64) {
+        while self.buffered_bytes > limits::CONNECTION_BUFFER_BYTES_MAX {
+            let mut by_owner = BTreeMap::new();
+            for number in self.buffering.iter().filter(|number| **number != spared) {
+                let entry = &self.entries[number];
+                let (load, _oldest) = by_owner.entry(entry.owner).or_insert((0, *number));
+                *load += entry.owner.load(entry.buffered_bytes);
+            }
+            let Some((_, oldest)) = by_owner.into_values().max() else {
+                return;
+            };
+            self.close(oldest);
+        }
+    }
+
+    fn set_buffered_bytes(&mut self, number: u64, bytes: impl FnOnce(usize) -> usize) {
+        let is_served = !self.overflow.contains(&number);
+        if let Some(mut entry) = self.remove(number) {
+            entry.buffered_bytes = bytes(entry.buffered_bytes);
+            self.insert(number, entry, is_served);
+            self.shed_buffers(number);
+        }
     }
 }
 
+/// The open connections of one port.
+#[derive(Debug)]
+pub(super) struct Connections(Mutex<Table>);
+
 impl Connections {
     pub(super) fn new(limits: ConnectionLimits) -> Self {
-        let open = Open {
+        Self(Mutex::new(Table {
             limits,
-            by_address: HashMap::new(),
-            progress: HashMap::new(),
+            entries: BTreeMap::new(),
             last_number: 0,
-            turned_away: 0,
-            is_full: false,
+            counts: HashMap::new(),
+            overflow: BTreeSet::new(),
+            buffering: BTreeSet::new(),
+            buffered_bytes: 0,
+            has_logged_full: false,
             is_leaving: false,
-        };
-        Self {
-            open: Mutex::new(open),
-        }
+        }))
     }
 
-    fn open(&self) -> MutexGuard<'_, Open> {
-        self.open.lock().expect("nothing panics while it holds the lock")
-    }
-
-    /// A place for a connection. Where there is none it may still get one for a single answer, to be told so; else none.
-    pub(super) fn take(self: &Arc<Self>, address: IpAddr) -> Option<Place> {
-        let address = network_of(address);
-        let mut open = self.open();
-        let (served, of_address) = (open.served(), open.of(address));
-        let is_served = served < open.limits.all && of_address < open.limits.per_address;
-        if !is_served {
-            if !open.is_full {
-                tracing::warn!(
-                    connections = served,
-                    %address,
-                    of_address,
-                    "there are as many HTTP connections as may be (max_connections, max_connections_per_address, ulimit -n): others get 503 until some have ended"
-                );
-            }
-            open.is_full = true;
-            if open.turned_away == limits::TURNED_AWAY_MAX {
-                return None;
-            }
-            open.turned_away += 1;
-        } else {
-            *open.by_address.entry(address).or_default() += 1;
-        }
-        open.last_number += 1;
-        let number = open.last_number;
+    /// Registers a new connection from `peer`.
+    pub(super) fn accept(self: &Arc<Self>, peer: IpAddr) -> Arc<Connection> {
+        let mut table = self.0.lock();
+        let trusted = &table.limits.trusted_proxies;
+        let trusted_proxies = proxy::is_trusted(trusted, peer).then(|| Arc::clone(trusted));
         let progress = Arc::new(Progress::default());
-        if open.is_leaving || !is_served {
+        if table.is_leaving {
             progress.end();
         }
-        open.progress.insert(number, Arc::clone(&progress));
-        Some(Place {
-            among: Arc::clone(self),
+        let entry = Entry {
+            progress: Arc::clone(&progress),
+            task: None,
+            network: trusted_proxies.is_none().then(|| network_of(peer)),
+            owner: Owner::ANONYMOUS,
+            buffered_bytes: 0,
+        };
+        table.last_number += 1;
+        let (number, fits) = (table.last_number, table.full_scope(entry.network).is_none());
+        table.insert(number, entry, fits);
+        Arc::new(Connection {
+            port: Arc::clone(self),
             number,
-            address: is_served.then_some(address),
             progress,
+            trusted_proxies,
+            owner: AtomicUsize::new(Owner::ANONYMOUS.0),
+            has_buffer: AtomicBool::new(false),
+            has_temporary_client: AtomicBool::new(false),
         })
     }
 
     pub(super) fn set_limits(&self, limits: ConnectionLimits) {
-        self.open().limits = limits;
+        self.0.lock().limits = limits;
     }
 
-    /// From now on each connection ends with its next answer.
+    /// Makes the next response on every connection its last.
     pub(super) fn leave(&self) {
-        let mut open = self.open();
-        open.is_leaving = true;
-        open.progress.values().for_each(|progress| progress.end());
+        let mut table = self.0.lock();
+        table.is_leaving = true;
+        table.entries.values().for_each(|entry| entry.progress.end());
     }
 
-    /// Whether any has an answer under way.
+    /// Returns whether any connection has a request in flight.
     pub(super) fn are_answering(&self) -> bool {
-        self.open()
-            .progress
-            .values()
-            .any(|progress| progress.is_answering())
+        let table = self.0.lock();
+        table.entries.values().any(|entry| entry.progress.is_answering())
     }
 }
 
-/// The place of one connection; given back when dropped.
+/// One open connection. Requests carry it in their extensions. Unregisters itself on drop.
 #[derive(Debug)]
-pub(super) struct Place {
-    among: Arc<Connections>,
+pub(crate) struct Connection {
+    port: Arc<Connections>,
     number: u64,
-    /// None where it is only told that there is no place.
-    address: Option<IpAddr>,
-    progress: Arc<Progress>,
+    pub(super) progress: Arc<Progress>,
+    /// The list of trusted proxies, if the peer is on it.
+    pub(super) trusted_proxies: Option<Arc<[IpNetwork]>>,
+    /// Copies of table state, so that a typical request does not lock the table.
+    owner: AtomicUsize,
+    has_buffer: AtomicBool,
+    has_temporary_client: AtomicBool,
 }
 
-impl Place {
-    pub(super) fn is_turned_away(&self) -> bool {
-        self.address.is_none()
-    }
-
-    pub(super) fn progress(&self) -> &Arc<Progress> {
-        &self.progress
-    }
-
-    /// How long the connection may stand without a request, now.
-    pub(super) fn idle_max(&self) -> Duration {
-        let open = self.among.open();
-        match self.address {
-            Some(address) if !open.is_crowded(address) => open.limits.idle,
-            _ => open
-                .limits
-                .idle
-                .min(Duration::from_millis(limits::CROWDED_IDLE_MS_MAX)),
+impl Connection {
+    /// Stores the handle with which the connection is closed when it is displaced.
+    pub(super) fn set_task(&self, task: AbortHandle) {
+        match self.port.0.lock().entries.get_mut(&self.number) {
+            Some(entry) => entry.task = Some(task),
+            None => task.abort(),
         }
     }
-}
 
-impl Drop for Place {
-    fn drop(&mut self) {
-        let mut open = self.among.open();
-        open.progress.remove(&self.number);
-        match self.address {
-            None => open.turned_away -= 1,
-            Some(address) => {
-                let left = open.of(address) - 1;
-                if left == 0 {
-                    open.by_address.remove(&address);
-                } else {
-                    open.by_address.insert(address, left);
-                }
-                if !open.is_crowded(address) {
-                    open.is_full = false;
-                }
+    /// Counts the connection for `owner`. Returns false if it is above the limit and cannot
+    /// displace another connection, in which case the request must be rejected.
+    pub(crate) fn claim(&self, owner: Owner) -> bool {
+        if self.owner.load(Ordering::Relaxed) == owner.0 && !self.progress.is_overflow() {
+            return true;
+        }
+        self.owner.store(owner.0, Ordering::Relaxed);
+        let mut table = self.port.0.lock();
+        let Some(entry) = table.remove(self.number) else {
+            return false;
+        };
+        let fits = !self.progress.is_overflow()
+            || (table.full_scope(entry.network)).is_none_or(|scope| table.displace(scope, owner));
+        table.insert(self.number, Entry { owner, ..entry }, fits);
+        fits
+    }
+
+    /// Counts the connection for a client address that a trusted proxy has reported. A temporary
+    /// client is forgotten after the response, because the proxy reuses the connection for others.
+    pub(super) fn set_client(&self, address: Option<IpAddr>, is_temporary: bool) {
+        self.has_temporary_client.store(is_temporary, Ordering::Relaxed);
+        let mut table = self.port.0.lock();
+        if let Some(mut entry) = table.remove(self.number) {
+            entry.network = address.map(network_of);
+            if is_temporary {
+                entry.owner = Owner::ANONYMOUS;
+                self.owner.store(entry.owner.0, Ordering::Relaxed);
             }
+            let fits = table.full_scope(entry.network).is_none();
+            table.insert(self.number, entry, fits);
+        }
+    }
+
+    /// Records that the client keeps `bytes` in memory that no pool accounts for. When such
+    /// buffers exceed [`limits::CONNECTION_BUFFER_BYTES_MAX`], other connections are closed.
+    pub(super) fn hold_buffer(&self, bytes: usize) {
+        self.has_buffer.store(true, Ordering::Relaxed);
+        let mut table = self.port.0.lock();
+        table.set_buffered_bytes(self.number, |before| before + bytes);
+    }
+
+    /// Records that the client has sent unusually much before it could be authenticated. Buffers
+    /// do not shrink, so the connection is closed after the response.
+    pub(crate) fn hold_large_head(&self) {
+        self.progress.end();
+        self.hold_buffer(limits::HEAD_BYTES_MAX);
+    }
+
+    /// Releases the state of the last request once its response has been written.
+    pub(super) fn on_response_written(&self) {
+        if self.has_temporary_client.load(Ordering::Relaxed) {
+            self.set_client(None, false);
+        }
+        if self.has_buffer.load(Ordering::Relaxed) && !self.progress.is_last() {
+            self.has_buffer.store(false, Ordering::Relaxed);
+            self.port.0.lock().set_buffered_bytes(self.number, |_| 0);
+        }
+    }
+
+    /// Returns the current idle timeout, which is short when the port is nearly full.
+    pub(super) fn idle_max(&self) -> Duration {
+        let table = self.port.0.lock();
+        let network = table.entries.get(&self.number).and_then(|entry| entry.network);
+        let idle = table.limits.idle;
+        match self.progress.is_overflow() || table.is_crowded(network) {
+            true => idle.min(Duration::from_millis(limits::CROWDED_IDLE_MS_MAX)),
+            false => idle,
         }
     }
 }
 
-/// Whom an address counts for: who has one IPv6 address has a whole network of them.
+impl Drop for Connection {
+    fn drop(&mut self) {
+        let mut table = self.port.0.lock();
+        let entry = table.remove(self.number);
+        if entry.is_some_and(|entry| !table.is_crowded(entry.network)) && table.overflow.is_empty() {
+            table.has_logged_full = false;
+        }
+    }
+}
+
+/// Returns the network that an address is counted for. An IPv6 client usually controls a /64.
 fn network_of(address: IpAddr) -> IpAddr {
     match address.to_canonical() {
         IpAddr::V6(address) => IpAddr::V6((address.to_bits() & (u128::MAX << 64)).into()),
@@ -194,68 +417,5 @@ fn network_of(address: IpAddr) -> IpAddr {
 }
 
 #[cfg(test)]
-mod tests {
-    use super::*;
-
-    fn connections(all: usize, per_address: usize) -> Arc<Connections> {
-        Arc::new(Connections::new(ConnectionLimits {
-            all,
-            per_address,
-            idle: Duration::from_secs(75),
-        }))
-    }
-
-    #[test]
-    fn one_address_leaves_room_for_others() {
-        let connections = connections(8, 6);
-        let take = |address: &str| connections.take(address.parse().unwrap()).unwrap();
-        let many: Vec<_> = (0..6).map(|_| take("10.0.0.1")).collect();
-        assert!(many.iter().all(|place| !place.is_turned_away()));
-        assert!(
-            take("::ffff:10.0.0.1").is_turned_away(),
-            "the same in another spelling"
-        );
-        let one = take("2001:db8::1");
-        assert!(!one.is_turned_away());
-        assert!(!take("2001:db8::2").is_turned_away());
-        let other = take("2001:db8::2");
-        assert!(take("10.0.0.2").is_turned_away(), "there are 8");
-        drop(other);
-        drop(many);
-        assert!(!take("10.0.0.1").is_turned_away());
-        drop(one);
-        let open = connections.open();
-        assert_eq!(
-            (open.served(), open.turned_away, open.by_address.len()),
-            (0, 0, 0)
-        );
-    }
-
-    #[test]
-    fn idle_connections_end_sooner_where_it_is_crowded() {
-        let connections = connections(8, 8);
-        let take = || connections.take(IpAddr::from([10, 0, 0, 1])).unwrap();
-        let mut places: Vec<_> = (0..6).map(|_| take()).collect();
-        assert_eq!(places[0].idle_max(), Duration::from_secs(75));
-        places.push(take());
-        assert_eq!(places[0].idle_max(), Duration::from_secs(5));
-    }
-
-    #[test]
-    fn when_the_server_leaves_the_next_answer_of_each_connection_is_the_last() {
-        let connections = connections(8, 8);
-        let take = || connections.take(IpAddr::from([10, 0, 0, 1])).unwrap();
-        let before = take();
-        assert!(!before.progress().is_last());
-        connections.leave();
-        assert!(before.progress().is_last() && take().progress().is_last());
-    }
-
-    #[test]
-    fn only_some_are_told_that_there_is_no_place() {
-        let connections = connections(1, 1);
-        let take = || connections.take(IpAddr::from([10, 0, 0, 1]));
-        let places: Vec<_> = std::iter::from_fn(take).take(1000).collect();
-        assert_eq!(places.len(), 1 + limits::TURNED_AWAY_MAX);
-    }
-}
+#[path = "connections_test.rs"]
+mod tests;

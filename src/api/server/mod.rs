@@ -6,6 +6,7 @@
 
 mod connections;
 mod progress;
+mod proxy;
 mod socket;
 
 #[cfg(test)]
@@ -18,8 +19,8 @@ use std::pin::{Pin, pin};
 use std::sync::Arc;
 use std::time::Duration;
 
-use axum::body::Body;
-use axum::http::{HeaderValue, Request, Response, header};
+use axum::body::{Body, HttpBody as _};
+use axum::http::{Extensions, HeaderValue, Request, Response, header};
 use axum::response::IntoResponse as _;
 use hyper::body::Incoming;
 use hyper::server::conn::http1;
@@ -32,15 +33,16 @@ use tokio::task::{JoinHandle, JoinSet};
 use tokio::time::{Instant, MissedTickBehavior, interval_at, timeout, timeout_at};
 
 use crate::api::access::Encrypted;
-use crate::api::endpoints::{self, Handler};
 use crate::api::problem::{Code, Problem};
 use crate::model::limits;
 use crate::transport::https::HttpStream;
-use connections::{Connections, Place};
+use connections::Connections;
 use progress::ConnectionTimeout;
+use proxy::Client;
 use socket::Socket;
 
 pub use connections::ConnectionLimits;
+pub(crate) use connections::{Connection, Owner};
 
 /// How often a server that ends looks whether all answers are written.
 const FINISH_POLL: Duration = Duration::from_millis(10);
@@ -126,8 +128,12 @@ async fn serve<A, F>(
         match accepted {
             Ok((stream, address)) => {
                 has_failed = false;
-                if let Some(place) = connections.take(address.ip()) {
-                    served.spawn(connection(stream, address, place, tls.clone(), answer.clone()));
+                let place = connections.accept(address.ip().to_canonical());
+                let serving = connection(stream, address, Arc::clone(&place), tls.clone(), answer.clone());
+                place.set_task(served.spawn(serving));
+                if place.progress.is_overflow() {
+                    // Lets new connections send their request before later ones push them out.
+                    tokio::task::yield_now().await;
                 }
             }
             Err(error) if is_of_one_connection(&error) => {}
@@ -157,9 +163,9 @@ fn is_of_one_connection(error: &io::Error) -> bool {
 
 /// Serves one connection to its end.
 async fn connection<A, F>(
-    stream: TcpStream,
+    mut stream: TcpStream,
     address: SocketAddr,
-    place: Place,
+    place: Arc<Connection>,
     tls: Option<Arc<ServerConfig>>,
     answer: A,
 ) where
@@ -170,6 +176,19 @@ async fn connection<A, F>(
     if let Err(error) = stream.set_nodelay(true) {
         tracing::debug!(%error, "TCP_NODELAY could not be set");
     }
+    let mut peer = Peer {
+        client: Client {
+            address: address.ip().to_canonical(),
+            is_encrypted: tls.is_some(),
+        },
+        forwards_requests: false,
+    };
+    if place.trusted_proxies.is_some() {
+        match Box::pin(identify_proxy(&mut stream, peer.client, &place)).await {
+            Ok(identified) => peer = identified,
+            Err(error) => return tracing::debug!(%address, %error, "reading a PROXY protocol header failed"),
+        }
+    }
     let begun = match tls {
         // Apart, so that plain connections need no memory for it.
         Some(tls) => Box::pin(begin_tls(stream, tls)).await,
@@ -179,10 +198,67 @@ async fn connection<A, F>(
         }),
     };
     match begun {
-        Ok(begun) => serve_requests(begun, address, &place, answer).await,
+        Ok(begun) => serve_requests(begun, peer, &place, answer).await,
         Err(error) => tracing::debug!(%address, %error, "a TLS handshake has failed"),
     }
 }
+
+/// The other end of a connection.
+#[derive(Clone, Copy)]
+struct Peer {
+    client: Client,
+    /// Whether it is a trusted HTTP proxy, which reports the client of each request in headers.
+    forwards_requests: bool,
+}
+
+/// Reads the optional PROXY protocol header of a connection from a trusted proxy.
+async fn identify_proxy(stream: &mut TcpStream, proxy: Client, place: &Connection) -> io::Result<Peer> {
+    timeout(place.idle_max(), stream.peek(&mut [0])).await??;
+    let limit = Duration::from_millis(limits::HEAD_READ_MS_MAX);
+    let reported = timeout(limit, proxy::read_header(stream, proxy)).await??;
+    if let Some(client) = reported {
+        place.set_client(Some(client.address), false);
+    }
+    Ok(Peer {
+        client: reported.unwrap_or(proxy),
+        // A proxy that uses the PROXY protocol passes on the client's own HTTP headers.
+        forwards_requests: reported.is_none(),
+    })
+}
+
+/// Adds the client and the connection to the extensions of a request.
+fn describe(request: &mut Request<Body>, peer: Peer, place: &Arc<Connection>) -> Result<(), Problem> {
+    let mut client = peer.client;
+    if let Some(trusted) = place.trusted_proxies.as_ref().filter(|_| peer.forwards_requests) {
+        client = proxy::forwarded_client(trusted, client, request.headers()).ok_or_else(|| {
+            Problem::invalid("the proxy sent an X-Forwarded-For entry that is not an IP address")
+        })?;
+        place.set_client(Some(client.address), true);
+    }
+    let extensions = request.extensions_mut();
+    extensions.insert(client.address);
+    extensions.insert(Arc::clone(place));
+    if client.is_encrypted {
+        extensions.insert(Encrypted);
+    }
+    Ok(())
+}
+
+/// Counts the connection of an authenticated request for its owner. Health checks and metrics skip
+/// this step, so they are served above the connection limit.
+///
+/// # Errors
+/// 503 if the connection is above the limit and no other owner holds more connections.
+pub(crate) fn claim_connection(extensions: &Extensions, owner: Owner) -> Result<(), Problem> {
+    match extensions.get::<Arc<Connection>>() {
+        Some(connection) if !connection.claim(owner) => Err(full()),
+        _ => Ok(()),
+    }
+}
+
+/// Marks a response whose body is counted against its client's share.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct CountedResponse;
 
 /// What a connection begins with.
 struct Begun {
@@ -210,41 +286,29 @@ async fn begin_tls(stream: TcpStream, tls: Arc<ServerConfig>) -> io::Result<Begu
     timeout(Duration::from_millis(limits::TLS_HANDSHAKE_MS_MAX), handshake).await?
 }
 
-async fn serve_requests<A, F>(begun: Begun, address: SocketAddr, place: &Place, answer: A)
+async fn serve_requests<A, F>(begun: Begun, peer: Peer, place: &Arc<Connection>, answer: A)
 where
     A: Fn(Request<Body>) -> F + Send + 'static,
     F: Future<Output = Response<Body>> + Send + 'static,
 {
-    let (is_misdirected, is_turned_away) = (begun.is_misdirected, place.is_turned_away());
-    let is_encrypted = matches!(begun.stream, HttpStream::Tls(_));
-    let progress = Arc::clone(place.progress());
-    let answering = Arc::clone(&progress);
+    let (is_misdirected, connection) = (begun.is_misdirected, Arc::clone(place));
     let service = service_fn(move |request: Request<Incoming>| {
+        let answering = &connection.progress;
         let is_cut_off = answering.begin_answer();
-        let refused = if is_misdirected {
-            Some(misdirected())
+        let mut request = request.map(Body::new);
+        let described = if is_misdirected {
+            Err(misdirected())
         } else if is_cut_off {
-            Some(cut_off())
+            Err(cut_off())
         } else {
-            (is_turned_away && !is_of_health(request.uri().path())).then(full)
+            describe(&mut request, peer, &connection)
         };
-        let answered = match refused {
-            Some(problem) => {
-                // Nobody reads its body.
-                answering.end();
-                Err(problem)
-            }
-            None => {
-                let mut request = request.map(Body::new);
-                // The audit log says from where it has come, and policies look at it.
-                request.extensions_mut().insert(address.ip().to_canonical());
-                if is_encrypted {
-                    request.extensions_mut().insert(Encrypted);
-                }
-                Ok(answer(request))
-            }
-        };
-        let progress = Arc::clone(&answering);
+        if described.is_err() {
+            // Nobody reads its body.
+            answering.end();
+        }
+        let answered = described.map(|()| answer(request));
+        let progress = Arc::clone(answering);
         async move {
             let mut response = match answered {
                 Ok(answered) => answered.await,
@@ -254,10 +318,14 @@ where
                 let close = HeaderValue::from_static("close");
                 response.headers_mut().insert(header::CONNECTION, close);
             }
+            let length = response.body().size_hint().lower();
+            let is_large = length > limits::CONNECTION_FREE_BYTES as u64;
+            let is_uncounted = is_large && response.extensions().get::<CountedResponse>().is_none();
+            progress.set_uncounted_bytes(if is_uncounted { length as usize } else { 0 });
             Ok::<_, Infallible>(response.map(|body| progress.begin_write(body)))
         }
     });
-    let socket = TokioIo::new(Socket::new(begun.stream, progress));
+    let socket = TokioIo::new(Socket::new(begun.stream, Arc::clone(place)));
     // How long a head may take is looked after elsewhere, with all else that a connection may wait for: no timer for each request.
     let http = http1::Builder::new()
         .header_read_timeout(None)
@@ -265,14 +333,14 @@ where
         .serve_connection(socket, service);
     let http = pin!(http);
     if let Err(error) = while_it_moves(http, place).await {
-        tracing::debug!(%address, %error, "an HTTP connection has failed");
+        tracing::debug!(address = %peer.client.address, %error, "an HTTP connection has failed");
     }
 }
 
 /// Drives a connection to its end, or until it has stood still for too long.
 async fn while_it_moves(
     mut http: Pin<&mut impl Future<Output = hyper::Result<()>>>,
-    place: &Place,
+    place: &Connection,
 ) -> hyper::Result<()> {
     let begun = Instant::now();
     let pause = Duration::from_millis(limits::CONNECTION_LOOK_MS);
@@ -284,7 +352,7 @@ async fn while_it_moves(
             biased;
             ended = http.as_mut() => return ended,
             now = looks.tick() => {
-                if timeout.is_over(place.progress(), now, place.idle_max()) {
+                if timeout.is_over(&place.progress, now, place.idle_max()) {
                     return Ok(());
                 }
             }
@@ -300,12 +368,6 @@ fn cut_off() -> Problem {
     Problem::invalid(
         "the target of the request has a '#', which would end it, or nobody can tell, since it was sent before the last answer: write a '#' in a name as '%23', and send one request after the other; nothing was done",
     )
-}
-
-/// What is answered however full the node is: else a supervisor would take it for dead, and end it with all its connections.
-fn is_of_health(path: &str) -> bool {
-    let found = endpoints::find(None, path);
-    found.is_some_and(|found| matches!(found.endpoint.handler, Handler::Probe(_)))
 }
 
 fn full() -> Problem {

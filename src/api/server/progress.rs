@@ -4,7 +4,7 @@
 
 use std::pin::Pin;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, AtomicUsize, Ordering};
 use std::task::{Context, Poll};
 use std::time::Duration;
 
@@ -50,6 +50,14 @@ pub(super) struct Progress {
     is_whole: AtomicBool,
     /// There was a `#` in something that the client has sent.
     has_fragment: AtomicBool,
+    /// The connection is above the limit, so it is closed after the response.
+    is_overflow: AtomicBool,
+    /// A request head was completed since the last read.
+    is_dispatched: AtomicBool,
+    /// The socket did not accept the last write.
+    is_blocked: AtomicBool,
+    /// Size of the current response, if it is large and no pool accounts for it.
+    uncounted_bytes: AtomicUsize,
 }
 
 impl Progress {
@@ -86,6 +94,7 @@ impl Progress {
     /// request that came behind another one nobody has seen the first line.
     pub(super) fn begin_answer(&self) -> bool {
         self.enter(Stage::Answering);
+        self.is_dispatched.store(true, Ordering::Relaxed);
         let is_whole = self.is_whole.load(Ordering::Relaxed);
         self.is_whole.store(false, Ordering::Relaxed);
         !is_whole && self.has_fragment.load(Ordering::Relaxed)
@@ -103,11 +112,42 @@ impl Progress {
         self.written_bytes.store(written, Ordering::Relaxed);
     }
 
-    /// All that was handed over is written. Of an object more may come.
-    pub(super) fn note_flushed(&self) {
-        if self.stage() == Stage::Writing && self.is_made.load(Ordering::Relaxed) {
+    /// Records that all buffered output is written. Returns whether that completes the response.
+    pub(super) fn note_flushed(&self) -> bool {
+        self.is_blocked.store(false, Ordering::Relaxed);
+        let is_complete = self.stage() == Stage::Writing && self.is_made.load(Ordering::Relaxed);
+        if is_complete {
             self.enter(Stage::Idle);
         }
+        is_complete
+    }
+
+    pub(super) fn set_uncounted_bytes(&self, bytes: usize) {
+        self.uncounted_bytes.store(bytes, Ordering::Relaxed);
+    }
+
+    /// Records that the client is not reading. Returns the uncounted size of the response, once.
+    pub(super) fn note_blocked(&self) -> usize {
+        self.is_blocked.store(true, Ordering::Relaxed);
+        self.uncounted_bytes.swap(0, Ordering::Relaxed)
+    }
+
+    /// Returns whether a request head was completed since the last call.
+    pub(super) fn take_dispatched(&self) -> bool {
+        self.is_dispatched.swap(false, Ordering::Relaxed)
+    }
+
+    /// Returns whether the connection is between a request's head and its response.
+    pub(super) fn may_read_body(&self) -> bool {
+        self.stage() == Stage::Answering
+    }
+
+    pub(super) fn set_overflow(&self, is_overflow: bool) {
+        self.is_overflow.store(is_overflow, Ordering::Relaxed);
+    }
+
+    pub(super) fn is_overflow(&self) -> bool {
+        self.is_overflow.load(Ordering::Relaxed)
     }
 
     /// Whether a request is worked on or answered.
@@ -121,7 +161,7 @@ impl Progress {
     }
 
     pub(super) fn is_last(&self) -> bool {
-        self.is_last.load(Ordering::Relaxed)
+        self.is_last.load(Ordering::Relaxed) || self.is_overflow()
     }
 }
 
@@ -192,9 +232,14 @@ impl ConnectionTimeout {
         match Stage::of(changes) {
             Stage::Idle => waited >= idle_max,
             Stage::Head => waited >= Duration::from_millis(limits::HEAD_READ_MS_MAX),
-            Stage::Answering => false,
-            Stage::Writing if waited < Duration::from_millis(limits::ANSWER_WRITE_MS_MAX) => false,
-            Stage::Writing => {
+            // A pipelined request does not run until the client has read the previous response.
+            Stage::Answering if !progress.is_blocked.load(Ordering::Relaxed) => false,
+            Stage::Answering | Stage::Writing
+                if waited < Duration::from_millis(limits::ANSWER_WRITE_MS_MAX) =>
+            {
+                false
+            }
+            Stage::Answering | Stage::Writing => {
                 let wanted = waited.as_secs() * limits::CLIENT_BYTES_PER_SECOND_MIN;
                 let is_slow = written_bytes - self.written_bytes < wanted;
                 *self = begins_anew;
@@ -243,6 +288,15 @@ mod tests {
         };
         assert!(!over_after(&progress, 1000, sends));
         assert!(progress.is_answering());
+    }
+
+    #[test]
+    fn a_pipelined_request_does_not_suspend_the_write_timeout() {
+        let progress = Arc::new(Progress::default());
+        drop(Arc::clone(&progress).begin_write(Body::empty()));
+        progress.note_blocked();
+        progress.begin_answer();
+        assert!(over_after(&progress, 61, |_| {}));
     }
 
     #[test]

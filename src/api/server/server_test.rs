@@ -1,11 +1,13 @@
 //! Tests of connections: who is served, who is told what, and who is given up.
 
 use std::convert::Infallible;
+use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
 use axum::body::{Body, Bytes};
 use axum::http::{Request, Response};
+use axum::response::IntoResponse as _;
 use futures_util::{StreamExt as _, stream};
 use http_body_util::{BodyExt as _, Full};
 use rustls::ServerConfig;
@@ -14,10 +16,12 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::time::Instant;
 
-use crate::api::server::{ConnectionLimits, Server};
+use crate::api::access::Encrypted;
+use crate::api::server::{ConnectionLimits, Owner, Server, claim_connection};
 use crate::model::limits;
-use crate::transport::https::http_client;
+use crate::model::network::IpNetwork;
 use crate::transport::https::test_certificate::TestCertificate;
+use crate::transport::https::{HttpStream, http_client};
 
 /// Answers each request with its path, those for `/slow` after a moment, and those for `/echo` with their body.
 async fn start(all: usize) -> (Server, std::net::SocketAddr) {
@@ -27,13 +31,13 @@ async fn start(all: usize) -> (Server, std::net::SocketAddr) {
 async fn start_with(all: usize, tls: Option<Arc<ServerConfig>>) -> (Server, std::net::SocketAddr) {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();
-    let limits = ConnectionLimits {
-        all,
-        per_address: all,
-        idle: Duration::from_secs(75),
-    };
+    let limits = ConnectionLimits::for_test(all);
     let server = Server::start(listener, limits, tls, |request: Request<Body>| async move {
         let path = request.uri().path().to_owned();
+        let is_probe = path == "/metrics" || path.starts_with("/health");
+        if !is_probe && let Err(full) = claim_connection(request.extensions(), Owner::ANONYMOUS) {
+            return full.into_response();
+        }
         if path == "/echo" {
             let body = request.into_body().collect().await.unwrap();
             return Response::new(Body::from(body.to_bytes()));
@@ -254,5 +258,59 @@ async fn who_does_not_finish_the_handshake_is_given_up() {
         assert_eq!(exchange(address, begun).await, "");
         let waited = asked.elapsed().as_millis();
         assert!(waited >= u128::from(limits::TLS_HANDSHAKE_MS_MAX), "{waited}");
+    }
+}
+
+#[tokio::test]
+async fn a_proxy_header_is_read_in_pieces_before_http_or_tls() {
+    let certificate = TestCertificate::new();
+    for tls in [None, Some(certificate.served().server_config())] {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let address = listener.local_addr().unwrap();
+        let limits = ConnectionLimits {
+            trusted_proxies: [IpNetwork::parse("127.0.0.1").unwrap()].into(),
+            ..ConnectionLimits::for_test(10)
+        };
+        let _server = Server::start(
+            listener,
+            limits,
+            tls.clone(),
+            |request: Request<Body>| async move {
+                let client = request.extensions().get::<IpAddr>().unwrap();
+                let is_encrypted = request.extensions().get::<Encrypted>().is_some();
+                Response::new(Body::from(format!("{client} {is_encrypted}")))
+            },
+        );
+        for (header, client) in [
+            (&b"PROXY TCP6 2001:db8::1 ::1 40000 443\r\n"[..], "2001:db8::1"),
+            (
+                b"\r\n\r\n\0\r\nQUIT\n\x21\x11\0\x0c\xc0\0\x02\x01\0\0\0\0\0\0\0\0",
+                "192.0.2.1",
+            ),
+            // Health checks of a load balancer report no client.
+            (b"\r\n\r\n\0\r\nQUIT\n\x20\0\0\0", "127.0.0.1"),
+            (b"PROXY UNKNOWN\r\n", "127.0.0.1"),
+            (b"", "127.0.0.1"),
+        ] {
+            let mut stream = TcpStream::connect(address).await.unwrap();
+            stream.set_nodelay(true).unwrap();
+            for byte in header {
+                stream.write_all(&[*byte]).await.unwrap();
+                tokio::task::yield_now().await;
+            }
+            let mut stream = match tls {
+                None => HttpStream::Plain(stream),
+                Some(_) => certificate.trusted().connect(stream).await.unwrap(),
+            };
+            let request = b"PUT / HTTP/1.1\r\nConnection: close\r\n\r\n";
+            stream.write_all(request).await.unwrap();
+            stream.flush().await.unwrap();
+            let mut response = String::new();
+            stream.read_to_string(&mut response).await.unwrap();
+            assert!(
+                response.ends_with(&format!("\n{client} {}", tls.is_some())),
+                "{response}"
+            );
+        }
     }
 }

@@ -9,17 +9,20 @@ use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 
 use bytes::{Buf as _, Bytes};
-use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, ReadBuf};
 
 use crate::api::problem::{Code, PROBLEM_MEDIA_TYPE, Problem};
-use crate::api::server::progress::Progress;
+use crate::api::server::Connection;
 use crate::model::limits;
 use crate::transport::https::HttpStream;
 
 #[derive(Debug)]
 pub(super) struct Socket {
     stream: HttpStream,
-    progress: Arc<Progress>,
+    connection: Arc<Connection>,
+    /// Bytes read so far of the next request head.
+    head_bytes: usize,
+    has_large_head: bool,
     /// How much of the first line of a request was read; none once it has ended.
     first_line_bytes: Option<usize>,
     /// What is left to write of the answer to what is no request.
@@ -29,10 +32,12 @@ pub(super) struct Socket {
 }
 
 impl Socket {
-    pub(super) fn new(stream: HttpStream, progress: Arc<Progress>) -> Self {
+    pub(super) fn new(stream: HttpStream, connection: Arc<Connection>) -> Self {
         Self {
             stream,
-            progress,
+            connection,
+            head_bytes: 0,
+            has_large_head: false,
             first_line_bytes: None,
             refusal: None,
             discarded_max: limits::DISCARDED_BODY_BYTES_MAX,
@@ -57,11 +62,11 @@ impl Socket {
         if read.is_empty() {
             return;
         }
-        if self.progress.note_read() {
+        if self.connection.progress.note_read() {
             self.first_line_bytes = Some(0);
         }
         if read.contains(&b'#') {
-            self.progress.note_fragment();
+            self.connection.progress.note_fragment();
         }
         let Some(begun) = self.first_line_bytes else {
             return;
@@ -72,16 +77,25 @@ impl Socket {
         let line = &read[..end.unwrap_or(read.len())];
         let is_whole = !line.contains(&b'#');
         if is_whole && end.is_some() {
-            self.progress.note_whole();
+            self.connection.progress.note_whole();
         }
         self.first_line_bytes = (is_whole && end.is_none()).then_some(begun + line.len());
     }
 
     fn note_written(&self, written: Poll<io::Result<usize>>) -> Poll<io::Result<usize>> {
-        if let Poll::Ready(Ok(bytes)) = &written {
-            self.progress.note_written(*bytes);
+        match &written {
+            Poll::Ready(Ok(bytes)) => self.connection.progress.note_written(*bytes),
+            Poll::Ready(Err(_)) => {}
+            Poll::Pending => self.note_blocked(),
         }
         written
+    }
+
+    fn note_blocked(&self) {
+        let uncounted_bytes = self.connection.progress.note_blocked();
+        if uncounted_bytes > 0 {
+            self.connection.hold_buffer(uncounted_bytes);
+        }
     }
 }
 
@@ -119,8 +133,19 @@ impl AsyncRead for Socket {
         context: &mut Context<'_>,
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
+        // hyper dispatches a complete head before it reads again, so these bytes are an unfinished one.
+        if self.connection.progress.take_dispatched() {
+            self.head_bytes = 0;
+        } else if self.head_bytes > limits::CONNECTION_FREE_BYTES && !self.has_large_head {
+            self.has_large_head = true;
+            self.connection.hold_large_head();
+        }
         let before = buffer.filled().len();
-        ready!(Pin::new(&mut self.stream).poll_read(context, buffer))?;
+        let mut limited = (&mut self.stream).take(limits::SOCKET_READ_BYTES_MAX);
+        ready!(Pin::new(&mut limited).poll_read(context, buffer))?;
+        if !self.connection.progress.may_read_body() {
+            self.head_bytes += buffer.filled().len() - before;
+        }
         self.note_read(&buffer.filled()[before..]);
         Poll::Ready(Ok(()))
     }
@@ -132,7 +157,7 @@ impl AsyncWrite for Socket {
         context: &mut Context<'_>,
         bytes: &[u8],
     ) -> Poll<io::Result<usize>> {
-        if !self.progress.is_answering() {
+        if !self.connection.progress.is_answering() {
             // Nobody was handed a request: it was none.
             return self.poll_refuse(context, bytes);
         }
@@ -145,7 +170,7 @@ impl AsyncWrite for Socket {
         context: &mut Context<'_>,
         slices: &[IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
-        if !self.progress.is_answering() {
+        if !self.connection.progress.is_answering() {
             let first = slices.iter().find(|slice| !slice.is_empty());
             return self.poll_refuse(context, first.map_or(&[], |slice| slice));
         }
@@ -158,8 +183,13 @@ impl AsyncWrite for Socket {
     }
 
     fn poll_flush(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        ready!(Pin::new(&mut self.stream).poll_flush(context))?;
-        self.progress.note_flushed();
+        if Pin::new(&mut self.stream).poll_flush(context)?.is_pending() {
+            self.note_blocked();
+            return Poll::Pending;
+        }
+        if self.connection.progress.note_flushed() {
+            self.connection.on_response_written();
+        }
         Poll::Ready(Ok(()))
     }
 

@@ -21,6 +21,13 @@ pub const TENANT_NAMESPACES_MAX: usize = 1_000;
 /// Characters that policies compare for one request, which takes a tenth of a second at most: a batch of 1000 records with 300 names. Patterns can be
 /// made that take a thousand times as long, and nobody else is served by a thread that compares them.
 pub const POLICY_STEPS_MAX: u32 = 10_000_000;
+/// Steps per request that are not charged to the client: 0.2 ms, enough for one check against any
+/// ordinary policy of the maximum size.
+pub const POLICY_FREE_STEPS: u32 = 20_000;
+/// Steps per second that one tenant may use beyond the free ones: a quarter of a CPU core.
+pub const POLICY_STEPS_PER_SECOND: u64 = 25_000_000;
+/// How far a tenant may run ahead of [`POLICY_STEPS_PER_SECOND`].
+pub const POLICY_BURST_MS: u64 = 1_000;
 /// What a key is called by people, and the namespaces that it may be limited to: each node has them in memory, and shows all of them at once.
 pub const ACCESS_KEY_NAME_BYTES_MAX: usize = 64;
 /// See [`ACCESS_KEY_NAME_BYTES_MAX`].

@@ -12,14 +12,8 @@ pub const BATCH_BODY_BYTES_MAX: usize = 6 * 1024 * 1024;
 /// Requests of clients that a node works on or queues at a time; over it they get 503 with `Retry-After`. At 40 k
 /// writes a second this is 200 ms of queue.
 pub const ADMITTED_REQUESTS_MAX: usize = 8192;
-/// How many of them may be made with one key, or with all keys of one tenant: a client that hangs, or forgets what it has asked, leaves most of the
-/// node to the others.
-pub const KEY_REQUESTS_MAX: usize = ADMITTED_REQUESTS_MAX / 4;
 /// Bytes of bodies of such requests that have arrived.
 pub const ADMITTED_BYTES_MAX: usize = 256 * 1024 * 1024;
-/// Bytes of bodies and answers that a node has in memory for one tenant: with a few connections that are slow on purpose it could else keep out all
-/// large values of the others.
-pub const TENANT_BYTES_MAX: usize = ADMITTED_BYTES_MAX / 4;
 /// A body that is no larger may use the last quarter of [`ADMITTED_BYTES_MAX`], where large ones get no more: most values are
 /// smaller, and [`ADMITTED_REQUESTS_MAX`] bounds how many there are.
 pub const SMALL_BODY_BYTES_MAX: usize = 64 * 1024;
@@ -29,13 +23,17 @@ pub const ANSWER_BYTES_MAX: usize = ADMITTED_BYTES_MAX;
 /// An answer that is no larger may use the last quarter of [`ANSWER_BYTES_MAX`]: any single value, also in JSON. A dozen clients that
 /// read pages slowly would stop all reads of values else.
 pub const VALUE_ANSWER_BYTES_MAX: usize = 2 * VALUE_BYTES_MAX;
-/// An answer that is no larger is not counted: the system's buffer for a connection takes it at once, also when nobody reads.
+/// Responses up to this size are not counted against [`ANSWER_BYTES_MAX`], so small reads succeed
+/// when it is exhausted. Unread ones count against [`CONNECTION_BUFFER_BYTES_MAX`].
 pub const SMALL_ANSWER_BYTES_MAX: usize = 64 * 1024;
 /// Answers out of many rows that are put together at a time; others wait for their turn. Each takes up to some 60 MiB until it is
 /// counted, and more at a time would only share the processors and the disk.
 pub const SCANS_MAX: usize = 4;
-/// How many of them may be of one tenant, or wait for their turn among those of the others: it cannot put itself in front of everybody with lists.
-pub const TENANT_SCANS_MAX: usize = SCANS_MAX / 2;
+/// Listings that merge pages from several nodes at a time. Each holds the pages that have arrived.
+pub const GATHERS_MAX: usize = 32;
+/// Bodies above this size are parsed only after other tasks have run. It is about a millisecond of
+/// parsing.
+pub const THROTTLED_BODY_BYTES_MIN: usize = 64 * 1024;
 
 /// Entries of a listing page when the client names none, and at most.
 pub const LISTING_DEFAULT: usize = 1000;
@@ -81,8 +79,24 @@ pub const CONNECTION_LOOK_MS: u64 = 2_000;
 /// How long a connection may be idle where three quarters of those that may be are open: long enough for a client that sends one
 /// request after the other.
 pub const CROWDED_IDLE_MS_MAX: u64 = 5_000;
-/// Connections beyond those that may be which are told so by a 503, at a time; others are closed without a word.
-pub const TURNED_AWAY_MAX: usize = 32;
+/// Connections above the limit that are kept until their first request is authenticated. An
+/// attacker must open this many during another client's handshake to push that client out.
+pub const OVERFLOW_CONNECTIONS_MAX: usize = 1024;
+/// Lower bound of [`OVERFLOW_CONNECTIONS_MAX`] when few file descriptors are available.
+pub const OVERFLOW_CONNECTIONS_MIN: usize = 32;
+/// Bytes of a request head or an unread response that a connection may hold without being counted.
+/// It is twice the header size that common proxies accept.
+pub const CONNECTION_FREE_BYTES: usize = 16 * 1024;
+/// Bytes that the connections of one port may hold in large heads and in unread responses that no
+/// pool accounts for. It fits 256 heads of [`HEAD_BYTES_MAX`].
+pub const CONNECTION_BUFFER_BYTES_MAX: usize = 32 * 1024 * 1024;
+/// Bytes per read from a client socket. hyper doubles its buffer whenever a read fills it, up to
+/// 400 KiB per connection, so this is one byte less than a buffer size.
+pub const SOCKET_READ_BYTES_MAX: u64 = 32 * 1024 - 1;
+/// Length of a PROXY protocol header. Cloud load balancers add up to about 200 bytes of TLVs.
+pub const PROXY_HEADER_BYTES_MAX: usize = 2048;
+/// Headers of a request, as limited by hyper. Also bounds lists of header names within a request.
+pub const HEADERS_MAX: usize = 100;
 /// How long it is waited before the next connection is accepted where the system has no more files to open, in milliseconds.
 pub const ACCEPT_PAUSE_MS: u64 = 100;
 /// Files that a node needs beside those of its HTTP connections: [`STORE_OPEN_FILES_MAX`], [`CHUNK_READS_MAX`], and some for logs, new

@@ -61,9 +61,17 @@ pub const CONNECTION_WINDOW_BYTES: usize = UNACKED_BYTES_MAX + FRAME_BYTES_MAX;
 /// Unread bytes that a peer may send on one stream: half of [`UNACKED_BYTES_MAX`], so that one lane that stands still
 /// cannot take the connection from the others. 1 Gbit/s at 250 ms for a single lane.
 pub const STREAM_WINDOW_BYTES: usize = UNACKED_BYTES_MAX / 2;
-/// Streams that a peer may have open on one connection. Lanes and control need about ten; each request that waits for
-/// another region has one of its own, and with more a peer could make us hold state for nothing.
-pub const STREAMS_PER_CONNECTION_MAX: u32 = 512;
+/// Client requests that a node has forwarded on streams of their own. With a round trip of 80 ms,
+/// one tenant's share allows 6400 requests per second.
+pub const FORWARDED_REQUESTS_MAX: usize = 2048;
+/// Listings that query the read index of every partition at a time. Each takes a call slot per
+/// partition for one round trip, and Raft needs the same slots.
+pub const CATCH_UPS_MAX: usize = 16;
+/// Call slots that forwarded writes may occupy. The other half is left to Raft.
+pub const FORWARDED_WRITE_SLOTS_MAX: usize = CALL_PLACES_MAX / 2;
+/// Streams that a peer may have open on one connection: [`FORWARDED_REQUESTS_MAX`], and 512 for
+/// lanes, control messages and chunks.
+pub const STREAMS_PER_CONNECTION_MAX: u32 = FORWARDED_REQUESTS_MAX as u32 + 512;
 /// Incoming handshakes at a time. All nodes of a large cluster that dial at once after an outage are through within
 /// a few round trips; above it peers are told to come again. From half of it on, a peer must first prove its address.
 pub const HANDSHAKES_MAX: usize = 64;

@@ -1,6 +1,6 @@
 //! Limits of objects, and of what S3 has around them.
 
-use crate::model::limits::{ADMITTED_BYTES_MAX, ANSWER_BYTES_MAX, CHUNK_BYTES_MAX, VALUE_BYTES_MAX};
+use crate::model::limits::{ANSWER_BYTES_MAX, CHUNK_BYTES_MAX, VALUE_BYTES_MAX};
 
 /// Bytes of an object that stand in its row. Below it a chunk of its own costs more than it saves, above it rows get so large that reading
 /// others beside them does.
@@ -48,9 +48,10 @@ pub const UPLOAD_DAYS_DEFAULT: u32 = 7;
 /// An object in the form of a browser, which is kept in memory: a photo of a good camera. Larger ones are sent by PUT, for which an address can be
 /// signed as well.
 pub const S3_FORM_BYTES_MAX: usize = 32 * 1024 * 1024;
-/// All such forms that a node works on. Strangers send them, too, as slowly as they like: so they have room of their own, and take none from other
-/// bodies.
-pub const S3_FORMS_BYTES_MAX: usize = ADMITTED_BYTES_MAX / 4;
+/// Query parameters of an S3 request. Presigned URLs can carry headers as parameters.
+pub const S3_PARAMETERS_MAX: usize = 256;
+/// Memory that one element of an S3 document can take after parsing.
+pub const S3_ELEMENT_BYTES: usize = 160;
 /// All other fields of such a form together: a policy, and some headers.
 pub const S3_FORM_FIELDS_BYTES_MAX: usize = 64 * 1024;
 /// A chunk that a client of S3 has signed, which is kept in memory until it is whole: clients sign from 64 KiB to a megabyte at once.

@@ -6,6 +6,7 @@ use std::net::IpAddr;
 use serde::{Deserialize, Serialize};
 
 use crate::model::limits;
+use crate::model::network::IpNetwork;
 use crate::model::policy::pattern::{Pattern, lower_case};
 use crate::model::policy::{Permission, Question};
 
@@ -129,7 +130,7 @@ enum Test {
         is_met: fn(Ordering) -> bool,
     },
     /// Addresses, and how many of their first bits count.
-    Network(Vec<(IpAddr, u32)>),
+    Network(Vec<IpNetwork>),
 }
 
 impl Condition {
@@ -184,9 +185,9 @@ impl Condition {
     pub(super) fn tells_who(&self) -> bool {
         let is_of_some = match &self.test {
             // As S3 has it: in larger networks is everybody.
-            Test::Network(networks) => networks.iter().all(|(address, bits)| match address {
-                IpAddr::V4(_) => *bits >= 8,
-                IpAddr::V6(_) => *bits >= 32,
+            Test::Network(networks) => networks.iter().all(|network| match network.address {
+                IpAddr::V4(_) => network.prefix_bits >= 8,
+                IpAddr::V6(_) => network.prefix_bits >= 32,
             }),
             // What stands for several may stand for all.
             Test::Text { patterns, .. } => {
@@ -250,7 +251,7 @@ impl Test {
             "Null" => Ok(Some(Self::Missing(values.iter().any(|value| value == "true")))),
             "IpAddress" | "NotIpAddress" => {
                 let networks = values.iter().map(|value| {
-                    network(value)
+                    IpNetwork::parse(value)
                         .ok_or_else(|| format!("{value:?} is no address: write 10.0.0.7 or 10.0.0.0/8"))
                 });
                 Ok(Some(Self::Network(networks.collect::<Result<_, _>>()?)))
@@ -314,7 +315,7 @@ impl Test {
             }
             Self::Network(networks) => {
                 let address = value.parse::<IpAddr>().ok()?.to_canonical();
-                networks.iter().any(|network| is_in(address, *network))
+                networks.iter().any(|network| network.contains(address))
             }
         })
     }
@@ -351,27 +352,6 @@ fn seconds(text: &str) -> Option<f64> {
 fn three(text: &str, separator: char) -> Option<[u32; 3]> {
     let numbers: Option<Vec<u32>> = text.split(separator).map(|part| part.parse().ok()).collect();
     numbers?.try_into().ok()
-}
-
-/// An address, and how many of its first bits count: all, where nothing is said.
-fn network(text: &str) -> Option<(IpAddr, u32)> {
-    let (address, bits) = match text.split_once('/') {
-        Some((address, bits)) => (address, Some(bits)),
-        None => (text, None),
-    };
-    let address: IpAddr = address.parse().ok()?;
-    let most = if address.is_ipv4() { 32 } else { 128 };
-    let bits = bits.map_or(Some(most), |bits| bits.parse().ok())?;
-    (bits <= most).then_some((address, bits))
-}
-
-fn is_in(address: IpAddr, (network, bits): (IpAddr, u32)) -> bool {
-    let difference = match (address, network) {
-        (IpAddr::V4(address), IpAddr::V4(network)) => u128::from(address.to_bits() ^ network.to_bits()) << 96,
-        (IpAddr::V6(address), IpAddr::V6(network)) => address.to_bits() ^ network.to_bits(),
-        _ => return false,
-    };
-    difference.leading_zeros() >= bits
 }
 
 #[cfg(test)]
@@ -416,11 +396,11 @@ mod tests {
             ("2001:db8::/32", "2001:db9::1", false),
             ("::/0", "2001:db8::1", true),
         ] {
-            let found = is_in(address.parse().unwrap(), network(text).unwrap());
+            let found = IpNetwork::parse(text).unwrap().contains(address.parse().unwrap());
             assert_eq!(found, expected, "{text} {address}");
         }
         for bad in ["10.0.0.0/33", "10.0.0/8", "::/129", "10.0.0.0/-1", "", "*"] {
-            assert_eq!(network(bad), None, "{bad}");
+            assert_eq!(IpNetwork::parse(bad), None, "{bad}");
         }
     }
 }

@@ -323,7 +323,11 @@ impl Policy {
     }
 
     fn evaluate(&self, question: &Question<'_>) -> Decision {
-        let statements = self.statements.iter();
+        // Accounts for work that grows with the policy but compares no characters, such as
+        // matching principals, networks and numbers.
+        let overhead = u32::try_from(self.text.len() / 32).unwrap_or(u32::MAX);
+        question.steps.set(question.steps.get().saturating_sub(overhead));
+        let statements = self.statements.iter().take_while(|_| question.steps.get() > 0);
         let applying = statements.filter(|statement| statement.applies(question));
         let effects = applying.map(|statement| statement.effect);
         let decision = effects.max().unwrap_or(Decision::Silent);

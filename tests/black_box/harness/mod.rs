@@ -8,6 +8,7 @@ mod command;
 mod load;
 mod node;
 mod ports;
+pub(crate) mod tenants;
 mod waits;
 mod wan;
 

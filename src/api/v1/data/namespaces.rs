@@ -24,11 +24,13 @@ use crate::api::v1::data::idempotency::idempotency_of;
 use crate::api::v1::data::response::token_header;
 use crate::api::{Api, answer};
 use crate::context::errors::RegionError;
+use crate::context::policies::PolicyBudget;
 use crate::context::views::Answer;
 use crate::model::change::ConflictPolicy;
 use crate::model::ids::{Namespace, RegionId};
 use crate::model::limits;
 use crate::model::namespace::{NamespaceChange, NamespaceConfiguration};
+use crate::model::policy::{Asked, Permission};
 use crate::model::rate_limit::RateLimit;
 use crate::model::request::{Action, Query, Request};
 use crate::model::session::Consistency;
@@ -305,7 +307,7 @@ async fn execute(
             Answer::Configuration(configuration) => {
                 answer::json(&NamespaceSettings::new(configuration, usage))
             }
-            Answer::Namespaces(found) => answer::json(&listed(api, http, &found)),
+            Answer::Namespaces(found) => answer::json(&listed(api, http, &found)?),
             _ => return Err(RegionError::unexpected()),
         };
         let level = asked.level.unwrap_or(Consistency::LocalQuorum);
@@ -319,15 +321,27 @@ async fn execute(
 }
 
 /// What the caller may see of namespaces, by the names that he has for them.
-fn listed(api: &Api, http: &HttpRequest<'_>, found: &NamespaceUsage) -> NamespaceNames {
-    // With a policy only those that it lets the caller ask for.
-    let may_read = |namespace: &Namespace| {
-        let read = || Action::Read(Query::Configuration(namespace.clone()));
-        http.context.is_none() || http.request(api, namespace.clone(), read()).is_ok()
+fn listed(api: &Api, http: &HttpRequest<'_>, found: &NamespaceUsage) -> Result<NamespaceNames, RegionError> {
+    let (node, caller) = (api.region.context(), http.caller);
+    let visible = found.iter();
+    let visible =
+        visible.filter(|(namespace, _)| !namespace.is_system() && caller.grant.name_of(namespace).is_some());
+    let found: Vec<_> = match http.context {
+        None => visible.collect(),
+        // A key with policies sees only the namespaces that it may read.
+        Some(context) => {
+            let who = (caller.principal, Some(&caller.grant));
+            node.evaluate(&PolicyBudget::default(), who, context, |asker| {
+                let may_read =
+                    |namespace| node.may(asker, &Asked::of(Permission::GetNamespace, namespace, None));
+                visible
+                    .clone()
+                    .filter(|(namespace, _)| may_read(namespace))
+                    .collect()
+            })?
+        }
     };
-    let found = found.iter();
-    let found = found.filter(|(namespace, _)| !namespace.is_system() && may_read(namespace));
-    let usage = found.filter_map(|(namespace, usage)| {
+    let usage = found.into_iter().filter_map(|(namespace, usage)| {
         let name = http.caller.grant.name_of(namespace)?;
         Some(NamespaceUse {
             namespace: name.to_owned(),
@@ -336,11 +350,11 @@ fn listed(api: &Api, http: &HttpRequest<'_>, found: &NamespaceUsage) -> Namespac
     });
     let usage: Vec<NamespaceUse> = usage.collect();
     let names = usage.iter().map(|shown| &shown.namespace);
-    NamespaceNames {
+    Ok(NamespaceNames {
         namespaces: names.filter(|name| !name.ends_with('/')).cloned().collect(),
         usage,
         s3: api.settings.s3_url.clone(),
-    }
+    })
 }
 
 fn asked(api: &Api, http: &HttpRequest<'_>) -> Result<DataHeaders, Problem> {

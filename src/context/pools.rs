@@ -1,0 +1,243 @@
+//! Resource pools that client requests draw from, and the share of each pool that one client may
+//! hold (decision 0047).
+//!
+//! A request takes from its client's [`Share`] first and from the node's second. A client that has
+//! exhausted its share therefore never queues in front of other clients.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
+
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+
+use crate::context::errors::RegionError;
+use crate::model::limits;
+use crate::model::tick::Tick;
+
+/// A pool that rejects a request when it is exhausted.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Budget {
+    Requests,
+    BodyBytes,
+    ResponseBytes,
+}
+
+impl Budget {
+    pub const ALL: [Self; 3] = [Self::Requests, Self::BodyBytes, Self::ResponseBytes];
+
+    /// Returns the name in metrics and documentation, and the capacity of a node.
+    pub const fn definition(self) -> (&'static str, usize) {
+        match self {
+            Self::Requests => ("requests", limits::ADMITTED_REQUESTS_MAX),
+            Self::BodyBytes => ("body_bytes", limits::ADMITTED_BYTES_MAX),
+            Self::ResponseBytes => ("response_bytes", limits::ANSWER_BYTES_MAX),
+        }
+    }
+}
+
+/// A pool in which requests wait for permits in FIFO order.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Queue {
+    /// Uploads that buffer a chunk.
+    Uploads,
+    /// Chunks that are being written to the disks of the region.
+    StoredChunks,
+    /// Local chunks that are being sent to clients.
+    ReadChunks,
+    /// The first chunk of a download, when `ReadChunks` is exhausted.
+    FirstChunks,
+    /// Chunks that are fetched from other nodes.
+    FetchedChunks,
+    /// Reads of many rows.
+    Scans,
+    /// Listings that merge pages from several nodes.
+    Gathers,
+    /// Reads that query the leaders of many partitions for their read index, one call for each.
+    CatchUps,
+    /// Requests to other nodes that each occupy a QUIC stream and may wait there.
+    ForwardedRequests,
+    /// Writes forwarded to a leader, which share call slots with Raft. One permit is one slot.
+    ForwardedWrites,
+}
+
+impl Queue {
+    pub const ALL: [Self; 10] = [
+        Self::Uploads,
+        Self::StoredChunks,
+        Self::ReadChunks,
+        Self::FirstChunks,
+        Self::FetchedChunks,
+        Self::Scans,
+        Self::Gathers,
+        Self::CatchUps,
+        Self::ForwardedRequests,
+        Self::ForwardedWrites,
+    ];
+
+    /// Returns the name in metrics and documentation, and the capacity of a node.
+    pub const fn definition(self) -> (&'static str, usize) {
+        match self {
+            Self::Uploads => ("uploads", limits::UPLOADS_MAX),
+            Self::StoredChunks => ("stored_chunks", limits::STORED_CHUNKS_MAX),
+            Self::ReadChunks => ("read_chunks", limits::READ_CHUNKS_MAX),
+            Self::FirstChunks => ("first_chunks", limits::OPENED_CHUNKS_MAX),
+            Self::FetchedChunks => ("fetched_chunks", limits::FETCHED_CHUNKS_MAX),
+            Self::Scans => ("scans", limits::SCANS_MAX),
+            Self::Gathers => ("gathers", limits::GATHERS_MAX),
+            Self::CatchUps => ("catch_ups", limits::CATCH_UPS_MAX),
+            Self::ForwardedRequests => ("forwarded_requests", limits::FORWARDED_REQUESTS_MAX),
+            Self::ForwardedWrites => ("forwarded_writes", limits::FORWARDED_WRITE_SLOTS_MAX),
+        }
+    }
+
+    /// Returns the error for a request that has waited for a permit in vain.
+    pub fn exhausted(self) -> RegionError {
+        let name = self.definition().0.replace('_', " ");
+        RegionError::Overloaded(format!(
+            "this node has reached its limit of concurrent {name}, in total or for your tenant; \
+             retry in a second"
+        ))
+    }
+}
+
+/// The kind of client that a [`Share`] belongs to, which determines its size.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub enum ShareKind {
+    /// The whole node.
+    #[default]
+    Node,
+    /// All access keys of one tenant.
+    Tenant,
+    /// One access key that has no tenant.
+    Key,
+    /// All anonymous clients together.
+    Anonymous,
+}
+
+impl ShareKind {
+    /// Returns the size of this share of a pool.
+    pub fn of(self, capacity: usize) -> usize {
+        match self {
+            Self::Node => capacity,
+            Self::Tenant | Self::Key => (capacity / 4).max(2),
+            Self::Anonymous => (capacity / 8).max(1),
+        }
+    }
+}
+
+/// Usage of every pool by one client, or by the whole node.
+#[derive(Debug)]
+pub struct Share {
+    kind: ShareKind,
+    budgets: [AtomicUsize; Budget::ALL.len()],
+    queues: [Arc<Semaphore>; Queue::ALL.len()],
+    /// Lets one request at a time through [`Self::throttle`].
+    throttle: Semaphore,
+    /// Tick, in microseconds, at which all policy evaluation so far has been paid for.
+    policy_debt_until: AtomicU64,
+}
+
+impl Default for Share {
+    fn default() -> Self {
+        Self::new(ShareKind::Node)
+    }
+}
+
+impl Share {
+    pub fn new(kind: ShareKind) -> Self {
+        Self {
+            kind,
+            budgets: Default::default(),
+            queues: Queue::ALL.map(|queue| Arc::new(Semaphore::new(kind.of(queue.definition().1)))),
+            throttle: Semaphore::new(1),
+            policy_debt_until: AtomicU64::new(0),
+        }
+    }
+
+    pub fn kind(&self) -> ShareKind {
+        self.kind
+    }
+
+    /// Takes `amount` for a request that already holds `own`. Returns false if it does not fit.
+    ///
+    /// Large allocations leave the last quarter to small ones. A request that is alone in a
+    /// client's share may exceed it, so that every valid request can succeed.
+    pub(super) fn take(&self, budget: Budget, amount: usize, own: usize) -> bool {
+        let size = self.kind.of(budget.definition().1);
+        let is_large = match budget {
+            Budget::Requests => false,
+            Budget::BodyBytes => own + amount > limits::SMALL_BODY_BYTES_MAX,
+            Budget::ResponseBytes => amount > limits::VALUE_ANSWER_BYTES_MAX,
+        };
+        let limit = if is_large { size - size / 4 } else { size };
+        let before = self.budgets[budget as usize].fetch_add(amount, Ordering::Relaxed);
+        let fits = before + amount <= limit || (before == own && self.kind != ShareKind::Node);
+        if !fits {
+            self.release(budget, amount);
+        }
+        fits
+    }
+
+    pub(super) fn release(&self, budget: Budget, amount: usize) {
+        self.budgets[budget as usize].fetch_sub(amount, Ordering::Relaxed);
+    }
+
+    /// Returns the amount of a budget that is in use.
+    pub fn used(&self, budget: Budget) -> usize {
+        self.budgets[budget as usize].load(Ordering::Relaxed)
+    }
+
+    /// Returns the number of permits of a queue that are in use.
+    pub fn permits_used(&self, queue: Queue) -> usize {
+        self.kind.of(queue.definition().1) - self.queues[queue as usize].available_permits()
+    }
+
+    /// Waits for `count` permits, or for the whole share if it is smaller than that.
+    pub(super) async fn acquire(&self, queue: Queue, count: usize) -> OwnedSemaphorePermit {
+        let count = count.min(self.kind.of(queue.definition().1));
+        let count = u32::try_from(count).expect("queue capacities fit in 32 bits");
+        let permit = Arc::clone(&self.queues[queue as usize]).acquire_many_owned(count);
+        permit.await.expect("the semaphore is never closed")
+    }
+
+    pub(super) fn try_acquire(&self, queue: Queue) -> Option<OwnedSemaphorePermit> {
+        Arc::clone(&self.queues[queue as usize]).try_acquire_owned().ok()
+    }
+
+    /// Returns whether at most half of the permits are in use.
+    pub(super) fn is_half_free(&self, queue: Queue) -> bool {
+        self.permits_used(queue) <= self.kind.of(queue.definition().1) / 2
+    }
+
+    /// Lets other runnable tasks go first. Call it before a millisecond or more of computation.
+    ///
+    /// One request of this share passes per scheduler round, so thousands of expensive requests
+    /// delay other clients no more than one does.
+    pub async fn throttle(&self) {
+        let _permit = self.throttle.acquire().await;
+        tokio::task::yield_now().await;
+    }
+
+    /// Returns whether this client may start another expensive policy evaluation.
+    pub(super) fn has_policy_credit(&self, now: Tick) -> bool {
+        let debt_until = self.policy_debt_until.load(Ordering::Relaxed);
+        debt_until <= now.as_micros() + limits::POLICY_BURST_MS * 1000
+    }
+
+    pub(super) fn charge_policy_steps(&self, steps: u32, now: Tick) {
+        let micros = u64::from(steps) * 1_000_000 / limits::POLICY_STEPS_PER_SECOND;
+        self.policy_debt_until
+            .fetch_max(now.as_micros(), Ordering::Relaxed);
+        self.policy_debt_until.fetch_add(micros, Ordering::Relaxed);
+    }
+}
+
+/// Permits of a [`Queue`], from the client's share and from the node. Released on drop.
+#[derive(Debug)]
+pub struct Permit {
+    pub(super) _client: Option<OwnedSemaphorePermit>,
+    pub(super) _node: OwnedSemaphorePermit,
+}
+
+#[cfg(test)]
+#[path = "pools_test.rs"]
+mod tests;

@@ -1,0 +1,54 @@
+//! IP networks in CIDR notation, for policy conditions and trusted proxies.
+
+use std::net::IpAddr;
+
+use serde::Deserialize;
+
+/// An IP address and a prefix length.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Deserialize)]
+#[serde(try_from = "String")]
+pub struct IpNetwork {
+    pub address: IpAddr,
+    pub prefix_bits: u32,
+}
+
+/// A text that is neither an IP address nor a network.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error("{0:?} is not an IP address or a network such as 10.0.0.0/8")]
+pub struct InvalidNetwork(String);
+
+impl IpNetwork {
+    /// Parses `10.0.0.0/8`, or a single address.
+    #[must_use]
+    pub fn parse(text: &str) -> Option<Self> {
+        let (address, bits) = match text.split_once('/') {
+            Some((address, bits)) => (address, Some(bits)),
+            None => (text, None),
+        };
+        let address: IpAddr = address.parse().ok()?;
+        let most = if address.is_ipv4() { 32 } else { 128 };
+        let prefix_bits = bits.map_or(Some(most), |bits| bits.parse().ok())?;
+        (prefix_bits <= most).then_some(Self { address, prefix_bits })
+    }
+
+    /// Returns whether `address` is in this network. Addresses of the other family never are.
+    #[must_use]
+    pub fn contains(&self, address: IpAddr) -> bool {
+        let difference = match (address, self.address) {
+            (IpAddr::V4(address), IpAddr::V4(network)) => {
+                u128::from(address.to_bits() ^ network.to_bits()) << 96
+            }
+            (IpAddr::V6(address), IpAddr::V6(network)) => address.to_bits() ^ network.to_bits(),
+            _ => return false,
+        };
+        difference.leading_zeros() >= self.prefix_bits
+    }
+}
+
+impl TryFrom<String> for IpNetwork {
+    type Error = InvalidNetwork;
+
+    fn try_from(text: String) -> Result<Self, InvalidNetwork> {
+        Self::parse(&text).ok_or(InvalidNetwork(text))
+    }
+}

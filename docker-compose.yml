@@ -31,6 +31,7 @@ services:
     volumes: ["ap-south-1:/var/lib/atoll"]
 
   # The entry of each region: clients and tools that want this region and no other. Clients of S3 have a port of their own.
+  # Port 8201 trusts PROXY protocol headers from the global load balancer and must stay unpublished.
   balancer-us-east:
     extends: {file: deploy/compose/node.yml, service: balancer}
     environment: {REGION: us-east, NODES: "1"}

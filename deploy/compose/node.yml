@@ -13,7 +13,7 @@ services:
     read_only: true
     cap_drop: [ALL]
     security_opt: ["no-new-privileges:true"]
-    mem_limit: ${ATOLL_MEMORY:-768m}
+    mem_limit: ${ATOLL_MEMORY:-1g}
     cpus: ${ATOLL_CPUS:-1.0}
     pids_limit: 512
     environment:

@@ -41,6 +41,10 @@ https:
   # What in that secret is the certificate of its authority; empty where all systems trust that.
   authority: ca.crt
 
+# Addresses and networks of the load balancers or ingress controllers that report client addresses
+# with the PROXY protocol or X-Forwarded-For. Any pod in these ranges can claim any address.
+trustedProxies: []
+
 # More of regions.toml, as TOML: [replication], [clock], [storage], [http], [health], [auth], [audit], [objects].
 options: ""
 
@@ -83,6 +87,8 @@ nodeServices:
 # For clients inside this Kubernetes cluster: one Service for each region, with its name. S3 has port 9101.
 service:
   type: ClusterIP
+  # For NodePort and LoadBalancer: Local preserves the source address, and Cluster replaces it.
+  externalTrafficPolicy: Cluster
   annotations: {}
 
 # Clients show keys, but metrics and health are open to whoever reaches the HTTP port. Enabled: only these reach it and that of S3, and

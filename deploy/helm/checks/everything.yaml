@@ -16,6 +16,7 @@ options: |
   [http]
   max_staleness_ms = 2000
 https: {secret: atoll-https, authority: ""}
+trustedProxies: [10.0.1.0/24, "2001:db8::7"]
 storage: {size: 100Gi, className: "on"}
 spread: {machines: preferred, zones: required}
 nodeServices:

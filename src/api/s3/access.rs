@@ -510,7 +510,8 @@ async fn check_document(
     }
     // The parsed document stays in memory while the request runs. Empty elements have one tag.
     let elements = tags - body.windows(2).filter(|pair| pair == b"</").count();
-    let parsed_bytes = readable.len() + decoded.as_ref().map_or(0, Bytes::len) + elements * limits::S3_ELEMENT_BYTES;
+    let parsed_bytes =
+        readable.len() + decoded.as_ref().map_or(0, Bytes::len) + elements * limits::S3_ELEMENT_BYTES;
     if parsed_bytes > 0 {
         admission.count_body(parsed_bytes).map_err(of_region)?;
     }

@@ -72,6 +72,11 @@ s3_listen = "0.0.0.0:9101"
 certificate = "/run/secrets/https/tls.crt"
 key = "/run/secrets/https/tls.key"
 {{- end }}
+{{- with .Values.trustedProxies }}
+
+[proxy]
+trusted = {{ toJson . }}
+{{- end }}
 {{- with .Values.options }}
 
 {{ . }}

@@ -33,6 +33,9 @@ metadata:
   {{- end }}
 spec:
   type: {{ $.Values.service.type }}
+  {{- if ne $.Values.service.type "ClusterIP" }}
+  externalTrafficPolicy: {{ $.Values.service.externalTrafficPolicy }}
+  {{- end }}
   selector: {{- $selector | nindent 4 }}
   ports:
     - {name: http, port: 8101, targetPort: http, protocol: TCP}

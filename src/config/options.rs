@@ -136,8 +136,8 @@ pub struct HttpOptions {
     /// [`limits::ADMITTED_REQUESTS_MAX`] could only be idle.
     pub max_connections: usize,
     /// `max_connections_per_address`, default 6144, 1 to 1 000 000: how many of them one address may have (of IPv6, one network of
-    /// 64 bits). The default is high because a load balancer that is not in `[proxy] trusted` counts
-    /// as one address.
+    /// 64 bits). The default is high because a load balancer that is not in `[proxy] trusted`
+    /// counts as one address.
     pub max_connections_per_address: usize,
     /// `idle_timeout_ms`, default 75 000, 1000 to 3 600 000: how long a connection may stand without a request. Longer than
     /// balancers keep theirs (60 s is common), so that they close it and not the node, which may be about to get a request.

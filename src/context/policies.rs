@@ -83,7 +83,7 @@ impl NodeContext {
         asker.may_use(asked, &settings.unwrap_or_default(), policy.as_ref())
     }
 
-    /// Checks that the principal of a request, which may have been forwarded, is allowed to make it.
+    /// Checks that the principal of a local or forwarded request is allowed to make it.
     ///
     /// A key that this node does not know is accepted, because it may be new. The node that
     /// received the request from the client must therefore have authenticated it.

@@ -186,6 +186,10 @@ impl Share {
         self.budgets[budget as usize].load(Ordering::Relaxed)
     }
 
+    pub fn is_exhausted(&self, budget: Budget) -> bool {
+        self.used(budget) >= self.kind.of(budget.definition().1)
+    }
+
     /// Returns the number of permits of a queue that are in use.
     pub fn permits_used(&self, queue: Queue) -> usize {
         self.kind.of(queue.definition().1) - self.queues[queue as usize].available_permits()

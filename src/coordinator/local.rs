@@ -8,7 +8,7 @@ use crate::context::configuration::{Configuration, ConfigurationView};
 use crate::context::errors::RegionError;
 use crate::context::failures::keep_going;
 use crate::context::key_usage::KeyUsage;
-use crate::context::pools::Queue;
+use crate::context::pools::{Budget, Queue};
 use crate::context::views::{Answer, HealthView, Shedding, StatusView};
 use crate::context::{NodeContext, status};
 use crate::model::ids::{Namespace, RegionId};
@@ -138,7 +138,10 @@ impl LocalRegion {
         let context = &self.parts.context;
         let (share, expelled) = (usage.and_then(|usage| usage.share()), context.groups.expelled());
         let admitted = context.admissions.admit_to_share(share, body_bytes, expelled);
-        if let (Some(usage), Some(_), Err(RegionError::Overloaded(_))) = (usage, share, &admitted) {
+        if admitted.is_err()
+            && let Some(usage) = usage
+            && share.is_some_and(|share| share.is_exhausted(Budget::Requests))
+        {
             usage.log_rejection(NotAdmitted::Key, context.clock.tick());
         }
         admitted

@@ -18,7 +18,7 @@ pub(super) fn access_rules(
 ) -> Result<AccessRules, StartError> {
     let (_, node) = cluster.node(&options.node)?;
     let auth_key = AuthKey::load(&options.certificates.join(auth::FILE_NAME))?;
-    // A trusted proxy passes on requests from other machines.
+    // A trusted proxy forwards requests from other machines.
     let behind_proxy = (!cluster.proxy.trusted.is_empty()).then(|| node.http.clone());
     let open_address = open_address(node, address).or(behind_proxy);
     let (strangers, names) = match (cluster.auth.anonymous, &open_address) {

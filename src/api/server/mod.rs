@@ -221,7 +221,7 @@ async fn identify_proxy(stream: &mut TcpStream, proxy: Client, place: &Connectio
     }
     Ok(Peer {
         client: reported.unwrap_or(proxy),
-        // A proxy that uses the PROXY protocol passes on the client's own HTTP headers.
+        // A proxy that uses the PROXY protocol forwards the client's own HTTP headers.
         forwards_requests: reported.is_none(),
     })
 }
@@ -304,7 +304,7 @@ where
             describe(&mut request, peer, &connection)
         };
         if described.is_err() {
-            // Nobody reads its body.
+            // The body is not read, so the connection cannot be reused.
             answering.end();
         }
         let answered = described.map(|()| answer(request));

@@ -37,7 +37,7 @@ impl Stage {
     }
 }
 
-/// Written by the connection's own task alone, but for the mark of its end.
+/// State of one connection. Only its own task writes it, except for `is_last`.
 #[derive(Debug, Default)]
 pub(super) struct Progress {
     /// How many changes of its stage there were, and in the lowest bits the stage: another number after each.

@@ -133,7 +133,7 @@ impl AsyncRead for Socket {
         context: &mut Context<'_>,
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        // hyper dispatches a complete head before it reads again, so these bytes are an unfinished one.
+        // hyper dispatches a complete head before it reads again. Any other head is unfinished.
         if self.connection.progress.take_dispatched() {
             self.head_bytes = 0;
         } else if self.head_bytes > limits::CONNECTION_FREE_BYTES && !self.has_large_head {

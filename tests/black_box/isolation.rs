@@ -132,6 +132,15 @@ async fn stalled_forms_do_not_block_other_forms() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_anonymous_form_of_the_maximum_size_is_accepted() {
+    let tenants = Tenants::start(1, 1, "").await;
+    tenants.publish_large_object().await;
+    let (fields, file) = (form_fields(&[("key", "k")]), "x".repeat(32 * MIB));
+    let form = format!("{fields}{file}\r\n--x--\r\n");
+    expect(204, tenants.s3, "POST /attacker", FORM, form.as_bytes()).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn stalled_presigned_uploads_do_not_block_other_tenants() {
     let tenants = Tenants::start(1, 1, "").await;
     let target = tenants.attacker.presign("PUT /attacker/k");

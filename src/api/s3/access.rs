@@ -340,8 +340,14 @@ impl Call {
             }
             None => None,
         };
-        let admission = self.api.region.admit(0, caller.usage.as_ref());
-        let admission = admission.map_err(of_region)?;
+        let admission = match self.body.form_admission() {
+            Some(admission) => admission,
+            None => self
+                .api
+                .region
+                .admit(0, caller.usage.as_ref())
+                .map_err(of_region)?,
+        };
         let context = match &bucket {
             Some(_) if ASKED_LATER.contains(&operation) => RequestContext::default(),
             Some(bucket) => {

@@ -164,6 +164,11 @@ impl SharedBody {
         self.0.lock().put_back.extend(pieces);
     }
 
+    /// Returns the admission under which the file of a form has been read.
+    pub(super) fn form_admission(&self) -> Option<Admission> {
+        self.0.lock().form_admission.clone()
+    }
+
     /// Counts bytes of a form's file against the share of its sender.
     fn count_form_file(&self, call: &Call, bytes: usize) -> Result<(), S3Error> {
         let mut shared = self.0.lock();
@@ -302,6 +307,20 @@ mod tests {
 
     use super::*;
     use crate::context::admissions::Admissions;
+
+    #[tokio::test]
+    async fn a_buffered_piece_of_a_signed_chunk_does_not_keep_the_socket_buffer_alive() {
+        let socket_buffer = Bytes::from(b"100;chunk-signature=0\r\nx".to_vec());
+        let body = axum::body::Body::from(socket_buffer.clone());
+        let body = SharedBody::new(RequestBody::new(body, Duration::from_secs(60)));
+        let mut headers = HeaderMap::new();
+        headers.insert(header::AUTHORIZATION, "AWS4-HMAC-SHA256".parse().unwrap());
+        let hash = "STREAMING-AWS4-HMAC-SHA256-PAYLOAD".parse().unwrap();
+        headers.insert("x-amz-content-sha256", hash);
+        let buffered: Vec<_> = body.stream(&headers, None).take(2).collect().await;
+        assert_eq!(buffered[1].as_ref().unwrap(), "x");
+        assert!(socket_buffer.is_unique());
+    }
 
     #[tokio::test]
     async fn what_comes_in_crumbs_is_passed_on_in_pieces() {

@@ -514,6 +514,9 @@ async fn check_document(
         let detail = "the document is too long when its text stands in it without CDATA: send several";
         return Err(error(S3ErrorCode::EntityTooLarge, detail));
     }
+    if tags > limits::S3_THROTTLED_TAGS_MIN {
+        admission.throttle().await;
+    }
     // The parsed document stays in memory while the request runs. Empty elements have one tag.
     let elements = tags - body.windows(2).filter(|pair| pair == b"</").count();
     let parsed_bytes =

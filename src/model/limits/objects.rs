@@ -50,6 +50,9 @@ pub const UPLOAD_DAYS_DEFAULT: u32 = 7;
 pub const S3_FORM_BYTES_MAX: usize = 32 * 1024 * 1024;
 /// Query parameters of an S3 request. Presigned URLs can carry headers as parameters.
 pub const S3_PARAMETERS_MAX: usize = 256;
+/// Documents with more tags are processed only after other tasks have run. A multi-object delete
+/// of this size names 250 objects, and denying all of them takes about a millisecond.
+pub const S3_THROTTLED_TAGS_MIN: usize = 1000;
 /// Memory that one element of an S3 document can take after parsing.
 pub const S3_ELEMENT_BYTES: usize = 160;
 /// All other fields of such a form together: a policy, and some headers.

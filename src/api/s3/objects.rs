@@ -142,6 +142,23 @@ pub(super) async fn write_version(
     })
 }
 
+/// Authorizes a form upload, whose key, tags and headers come from the fields of the form.
+async fn open_for_form(
+    call: &Call,
+    key: &Key,
+    tags: &[(String, String)],
+    headers: &HeaderMap,
+) -> Result<OpenBucket, S3Error> {
+    let attempt = Attempt {
+        tags,
+        headers: Some(headers),
+        ..Attempt::new("PostObject", call.bucket_name()?, Some(key.as_str()))
+    };
+    let bucket = call.bucket_for(&attempt).await?;
+    bucket.check_owner(headers.get("x-amz-expected-bucket-owner"))?;
+    Ok(bucket)
+}
+
 /// Also of a form, which the library makes a PUT of.
 pub(super) async fn put(
     call: &Call,
@@ -152,15 +169,7 @@ pub(super) async fn put(
     let tags = forms::object_tags(call, request.input.tagging.as_deref())?;
     let bucket = if let Some(form) = call.form.get() {
         request.headers = form.headers()?;
-        let attempt = Attempt {
-            tags: &tags,
-            headers: Some(&request.headers),
-            // The path has named no object.
-            ..Attempt::new("PostObject", call.bucket_name()?, Some(key.as_str()))
-        };
-        let bucket = call.bucket_for(&attempt).await?;
-        bucket.check_owner(request.headers.get("x-amz-expected-bucket-owner"))?;
-        bucket
+        open_for_form(call, &key, &tags, &request.headers).await?
     } else {
         // Restores the headers that `rewriting` withheld from s3s.
         request.headers = call.head.headers.clone();

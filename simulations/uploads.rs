@@ -40,6 +40,11 @@ const PATIENCE: Duration = Duration::from_secs(20);
 /// How long writes may delay the removal of what nobody needs.
 const REMOVAL_TIME: Duration = Duration::from_secs(10);
 
+/// A quota with room for the objects of all clients. Their garbage exceeds its chunk budget within
+/// seconds, so sweeps run while faults are injected.
+const QUOTA: &str = r#"{"quota_bytes": 150000}"#;
+const QUOTA_PERCENT: u64 = 50;
+
 /// What an object must be.
 #[derive(Debug, Clone)]
 struct Uploaded {
@@ -150,6 +155,8 @@ impl Uploader {
         };
         match self.call(object.region, request).await {
             Called::Answered(response) if response.status().is_success() => object.content = number,
+            // The quota is used up.
+            Called::Answered(response) if response.status() == StatusCode::FORBIDDEN => {}
             Called::NotTaken => {}
             Called::Answered(_) | Called::Lost => object.is_uncertain = true,
         }
@@ -192,6 +199,16 @@ impl Uploads {
         let regions = world.regions();
         let bucket = format!("/{BUCKET}");
         configure_in(world, regions[0], || request(Method::PUT, &bucket, Bytes::new()));
+        // Runs with a short grace period check the regular collector instead.
+        if mix.garbage_grace.is_none() && Dice::new(mix.seed, "upload quota").percent(QUOTA_PERCENT) {
+            let path = format!("/v1/data/{BUCKET}");
+            let set_quota = || {
+                Request::put(&path)
+                    .body(Body::from(QUOTA))
+                    .expect("the path is valid")
+            };
+            configure_in(world, regions[0], set_quota);
+        }
         wait_until(world, |world| {
             let knows_it = |context: &NodeContext| context.namespaces.bucket_named(BUCKET).is_some();
             let members = world.members_serving();

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
+use atoll::model::chunk::{Chunk, ChunkOwner};
 use atoll::model::object::ChunkId;
 use atoll::ports::chunks::{ChunkError, ChunkPage, ChunkPin, ChunkStore, ChunkUsage, IsUsed};
 use atoll::ports::clock::Clock;
@@ -35,9 +36,9 @@ impl SimChunks {
 
 #[async_trait]
 impl ChunkStore for SimChunks {
-    async fn put(&self, bytes: Bytes) -> Result<ChunkId, ChunkError> {
+    async fn put(&self, chunk: Chunk) -> Result<ChunkId, ChunkError> {
         self.disk.sync_file().await;
-        self.memory.put(bytes).await
+        self.memory.put(chunk).await
     }
 
     async fn get(&self, id: ChunkId) -> Result<Option<Bytes>, ChunkError> {
@@ -52,6 +53,14 @@ impl ChunkStore for SimChunks {
         self.memory.pin(id)
     }
 
+    fn is_pinned(&self, id: &ChunkId) -> bool {
+        self.memory.is_pinned(id)
+    }
+
+    fn owner_bytes(&self, owner: ChunkOwner) -> Result<u64, ChunkError> {
+        self.memory.owner_bytes(owner)
+    }
+
     async fn list(&self, after: Option<ChunkId>) -> Result<ChunkPage, ChunkError> {
         self.memory.list(after).await
     }
@@ -60,6 +69,9 @@ impl ChunkStore for SimChunks {
         let removed = self.memory.remove(ids, idle, is_used).await?;
         if removed > 0 {
             self.recorder.reached("chunks removed that nobody needed");
+            if idle.is_zero() {
+                self.recorder.reached("chunks swept because of a quota");
+            }
         }
         Ok(removed)
     }

@@ -254,7 +254,11 @@ async fn a_tenant_has_data_in_so_many_namespaces_and_no_more() {
     put(&acme, "shop").await.expect(204);
     // As if it had written into all of them.
     let written = (1..limits::TENANT_NAMESPACES_MAX).map(|number| {
-        let usage = Usage { records: 1, bytes: 1 };
+        let usage = Usage {
+            records: 1,
+            bytes: 1,
+            footprint: 1,
+        };
         (format!("acme/n{number}").parse::<Namespace>().unwrap(), usage)
     });
     let usage = &node.server.node.context().usage;

@@ -160,7 +160,7 @@ pub(crate) async fn run(command: NamespaceCommand, context: &mut Context) -> Res
 }
 
 fn table(namespaces: &[NamespaceUse]) -> String {
-    let mut table = text::table(&["namespace", "records", "bytes", "quota"], 1..3);
+    let mut table = text::table(&["namespace", "records", "bytes", "overhead", "quota"], 1..4);
     for namespace in namespaces {
         let limit = |limit: Option<u64>, what: &str| Some(format!("{} {what}", text::count(limit?)));
         let limits = [
@@ -172,6 +172,7 @@ fn table(namespaces: &[NamespaceUse]) -> String {
             namespace.namespace.clone(),
             text::count(namespace.used_records),
             text::count(namespace.used_bytes),
+            namespace.overhead_bytes.map(text::count).unwrap_or_default(),
             limits.join(", "),
         ]);
     }
@@ -247,17 +248,18 @@ mod tests {
 
     #[test]
     fn the_table_shows_what_is_taken_and_what_may_be() {
-        let namespace = |name: &str, quota_bytes| NamespaceUse {
+        let namespace = |name: &str, quota_bytes: Option<u64>| NamespaceUse {
             namespace: name.to_owned(),
             used_records: 1234,
             used_bytes: 5,
+            overhead_bytes: quota_bytes.map(|_| 64),
             quota_records: None,
             quota_bytes,
         };
         let text = table(&[namespace("bank", Some(1000)), namespace("shop", None)]);
         let words = |line: &str| line.split_whitespace().map(str::to_owned).collect::<Vec<_>>();
         let rows: Vec<_> = text.lines().skip(2).map(words).collect();
-        assert_eq!(rows[0], ["bank", "1", "234", "5", "1", "000", "bytes"]);
+        assert_eq!(rows[0], ["bank", "1", "234", "5", "64", "1", "000", "bytes"]);
         assert_eq!(rows[1], ["shop", "1", "234", "5"]);
     }
 }

@@ -104,6 +104,15 @@ impl RegionError {
         }
     }
 
+    /// Returns the error for an upload that fits its quota but not its owner's chunk budget.
+    pub fn no_room_for_upload() -> Self {
+        Self::Overloaded(
+            "the space that the quota allows is taken by other uploads in flight or by deleted data that is being \
+             reclaimed; retry in a few seconds"
+                .to_owned(),
+        )
+    }
+
     /// What was asked was answered as something else.
     pub fn unexpected() -> Self {
         Self::Internal("a request was answered as something else".to_owned())

@@ -7,6 +7,7 @@
 pub mod access;
 pub mod admissions;
 pub mod breaches;
+pub mod chunk_sweeps;
 pub mod configuration;
 pub mod counts;
 pub mod errors;

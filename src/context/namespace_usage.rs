@@ -34,6 +34,14 @@ impl UsageTable {
         self.partitions[usize::from(partition.0)].lock()
     }
 
+    /// Returns the total footprint of all namespaces in a partition, in bytes.
+    pub fn footprint(&self, partition: PartitionId) -> u64 {
+        let known = self.partition(partition);
+        let namespaces = known.iter().filter(|(name, _)| !name.is_whole_tenant());
+        let total = namespaces.fold(0, |total, (_, usage)| usage.footprint.saturating_add(total));
+        u64::try_from(total).unwrap_or(u64::MAX)
+    }
+
     /// An entry of a partition is written: so much is there now of namespaces that take another amount than before.
     pub fn update(&self, partition: PartitionId, changed: NamespaceUsage) {
         if changed.is_empty() {
@@ -98,10 +106,15 @@ impl UsageTable {
             // The tenant itself comes first.
             let theirs = sums.range::<Namespace, _>(tenant..).skip(1);
             let theirs = theirs.take_while(|(name, _)| tenant.covers(name));
-            // `>=`: this one would be one more.
-            theirs.take(limits::TENANT_NAMESPACES_MAX).count() >= limits::TENANT_NAMESPACES_MAX
+            let (mut all, mut with_data) = (0, 0);
+            for (_, usage) in theirs {
+                all += 1;
+                with_data += usize::from(usage.has_data());
+            }
+            let is_new = !sums.contains_key(namespace);
+            with_data >= limits::TENANT_NAMESPACES_MAX || (is_new && all >= limits::TENANT_USAGE_ENTRIES_MAX)
         };
-        !sums.contains_key(namespace) && has_most()
+        !sums.get(namespace).is_some_and(|usage| usage.has_data()) && has_most()
     }
 
     /// Other nodes have said what the region has; none where all of it is here.
@@ -127,7 +140,11 @@ mod tests {
     const Q: PartitionId = PartitionId(1);
 
     fn usage(of: &[(&str, u128)]) -> NamespaceUsage {
-        let usage = |bytes| Usage { records: 1, bytes };
+        let usage = |bytes| Usage {
+            records: 1,
+            bytes,
+            footprint: bytes,
+        };
         of.iter()
             .map(|(name, bytes)| (name.parse().unwrap(), usage(*bytes)))
             .collect()

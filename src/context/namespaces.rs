@@ -8,6 +8,7 @@ use parking_lot::RwLock;
 use crate::context::own_records::{Catalog, read_all};
 use crate::model::bucket::{self, Bucket};
 use crate::model::change::ConflictPolicy;
+use crate::model::chunk::ChunkOwner;
 use crate::model::hlc::WallTime;
 use crate::model::ids::{Incarnation, Namespace, PartitionId, ReplicaId};
 use crate::model::limits;
@@ -30,6 +31,8 @@ pub struct NamespaceCatalog {
     configured: RwLock<BTreeMap<Namespace, Configured>>,
     /// The buckets among them by the names that their tenants have for them, and when each was made.
     buckets: RwLock<BTreeMap<Box<str>, BTreeMap<Namespace, WallTime>>>,
+    /// Reverse lookup for the tenants and namespaces that have a byte quota, or once had one.
+    chunk_owners: RwLock<BTreeMap<ChunkOwner, Namespace>>,
 }
 
 #[derive(Debug, Default)]
@@ -57,6 +60,7 @@ impl NamespaceCatalog {
             defaults: NamespaceConfiguration::default(),
             configured: RwLock::new(BTreeMap::from([(Namespace::iam(), of_keys)])),
             buckets: RwLock::default(),
+            chunk_owners: RwLock::default(),
         };
         read_all(&catalog, store)?;
         Ok(catalog)
@@ -112,6 +116,37 @@ impl NamespaceCatalog {
         quotas.filter(|(_, quota)| *quota != Quota::default()).collect()
     }
 
+    /// Returns the byte quotas that apply to a namespace: its own, followed by that of its tenant.
+    pub fn byte_quotas(&self, namespace: &Namespace) -> Vec<(Namespace, u64)> {
+        let tenant = namespace.whole_tenant().filter(|tenant| tenant != namespace);
+        let with_quota =
+            |holder: Namespace| Some((holder.clone(), self.read(&holder, |known| known.quota.bytes)?));
+        std::iter::once(namespace.clone())
+            .chain(tenant)
+            .filter_map(with_quota)
+            .collect()
+    }
+
+    /// Returns the owner that is charged for new chunks of a bucket: the tenant, unless only the
+    /// bucket has a byte quota.
+    pub fn chunk_owner(&self, bucket: &Namespace) -> ChunkOwner {
+        let widest = self.byte_quotas(bucket).pop().map(|(holder, _)| holder);
+        let holder = widest.or_else(|| bucket.whole_tenant());
+        holder.as_ref().map(ChunkOwner::of).unwrap_or_default()
+    }
+
+    /// Returns the name and byte quota of a chunk owner, or `None` if the owner has no byte quota.
+    pub fn quota_of_owner(&self, owner: ChunkOwner) -> Option<(Namespace, u64)> {
+        let holder = self.chunk_owners.read().get(&owner)?.clone();
+        let quota_bytes = self.read(&holder, |known| known.quota.bytes)?;
+        Some((holder, quota_bytes))
+    }
+
+    /// Returns whether any setting of the namespace was ever written.
+    pub fn is_configured(&self, namespace: &Namespace) -> bool {
+        self.configured.read().contains_key(namespace)
+    }
+
     /// Whether a tenant may configure a namespace so. It may have only so much of that, since each node has all of it in memory.
     pub fn has_room(&self, namespace: &Namespace, wanted: &NamespaceConfiguration) -> bool {
         let Some(tenant) = namespace.whole_tenant() else {
@@ -164,6 +199,11 @@ impl Catalog for NamespaceCatalog {
         };
         if let StoredSetting::Bucket { bucket } = &stored {
             self.note(&namespace, bucket.as_deref());
+        }
+        if let StoredSetting::QuotaBytes { quota_bytes: Some(_) } = &stored {
+            self.chunk_owners
+                .write()
+                .insert(ChunkOwner::of(&namespace), namespace.clone());
         }
         let mut configured = self.configured.write();
         let known = configured.entry(namespace).or_default();
@@ -279,6 +319,7 @@ mod tests {
             defaults: NamespaceConfiguration::default(),
             configured: RwLock::new([(name("acme/shop"), known)].into()),
             buckets: RwLock::default(),
+            chunk_owners: RwLock::default(),
         };
         assert!(!catalog.has_room(&name("acme/bank"), &half()));
         assert!(catalog.has_room(&name("acme/bank"), &NamespaceConfiguration::default()));
@@ -294,6 +335,7 @@ mod tests {
             defaults: NamespaceConfiguration::default(),
             configured: RwLock::default(),
             buckets: RwLock::default(),
+            chunk_owners: RwLock::default(),
         };
         let made = |millis| Bucket {
             created: WallTime::from_millis(millis),

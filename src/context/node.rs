@@ -11,6 +11,7 @@ use crate::config::ReplicationOptions;
 use crate::context::access::AccessCatalog;
 use crate::context::admissions::Admissions;
 use crate::context::breaches::Breaches;
+use crate::context::chunk_sweeps::ChunkSweeps;
 use crate::context::counts::{ConflictCounts, Counter};
 use crate::context::failures::Failures;
 use crate::context::group_table::GroupTable;
@@ -29,6 +30,7 @@ use crate::context::peer_node::{AnswerPeers, PeerNode};
 use crate::context::peer_region::PeerRegion;
 use crate::context::tracer::Tracer;
 use crate::model::agreement::OwnMembership;
+use crate::model::chunk::ChunkOwner;
 use crate::model::hlc::HybridClock;
 use crate::model::ids::{
     ClusterName, Incarnation, Namespace, NodeId, PartitionCount, PartitionId, RegionId, ReplicaId, Seq,
@@ -39,7 +41,7 @@ use crate::model::placement::{SYSTEM_PARTITION, partition_of};
 use crate::model::record::RecordId;
 use crate::model::repair::ScrubProgress;
 use crate::model::replication::filling::FillingProgress;
-use crate::model::usage::{Quota, UsedUp};
+use crate::model::usage::{ChunkBudget, Quota, UsedUp};
 use crate::ports::blocking::BlockingWork;
 use crate::ports::clock::{Clock as _, ClusterClock};
 use crate::ports::entropy::Entropy;
@@ -132,6 +134,8 @@ pub struct NodeContext {
     pub acknowledged: Notify,
     /// Chunks that rows have come to refer to.
     pub new_references: ReferenceQueue,
+    /// State of the early collection of unreferenced chunks.
+    pub sweeps: ChunkSweeps,
     /// Those that it lacks.
     pub missing_chunks: Mutex<MissingChunks>,
     /// What the lifecycle rules of buckets have ended, in the order of [`Ended::ALL`].
@@ -230,6 +234,12 @@ impl NodeContext {
         let is_one_too_many = |tenant: &Namespace| self.usage.is_one_too_many(namespace, tenant);
         let one_too_many = tenant.as_ref().filter(|tenant| is_one_too_many(tenant));
         used_up.chain(one_too_many.map(|_| UsedUp::Namespaces)).collect()
+    }
+
+    /// Returns the limits for an owner's chunks on this node, or `None` without a byte quota.
+    pub fn chunk_budget(&self, owner: ChunkOwner) -> Option<ChunkBudget> {
+        let (holder, quota_bytes) = self.namespaces.quota_of_owner(owner)?;
+        Some(ChunkBudget::new(self.usage.in_region(&holder), quota_bytes))
     }
 
     fn catalogs(&self) -> [&dyn Catalog; 2] {

@@ -13,16 +13,21 @@ use tokio::sync::mpsc;
 use tokio::time::sleep;
 
 use crate::context::breaches::Breach;
+use crate::context::chunk_sweeps::InDoubt;
 use crate::context::errors::RegionError;
 use crate::context::peer_node::PeerNode;
 use crate::context::pools::Permit;
 use crate::coordinator::LocalRegion;
+use crate::model::chunk::Chunk;
 use crate::model::ids::{NodeId, PartitionId};
 use crate::model::limits;
 use crate::model::mutation::{self, Mutation};
 use crate::model::object::ChunkId;
+use crate::model::placement::SYSTEM_PARTITION;
+use crate::model::tick::Tick;
 use crate::peers::{CallError, question};
 use crate::ports::chunks::ChunkError;
+use crate::ports::clock::Clock as _;
 use crate::ports::link::Connection;
 use crate::region::asking::AskedInVain;
 use crate::wire::requests::{ChunkRequest, PeerRequest, decode_answer, encode_answer};
@@ -145,7 +150,7 @@ impl LocalRegion {
         &self,
         source: &ChunkSource,
         ids: &[ChunkId],
-    ) -> Result<Vec<Option<Bytes>>, RegionError> {
+    ) -> Result<Vec<Option<Chunk>>, RegionError> {
         let request = PeerRequest::Chunks(ChunkRequest::Get(ids.to_vec())).encode();
         let connection = self.connection_to(source)?;
         let chunks: Vec<Option<Bytes>> =
@@ -153,13 +158,14 @@ impl LocalRegion {
         let ids = ids.to_vec();
         // Hashing a megabyte takes a third of a millisecond.
         let check = move || {
-            let is_right = |id: &ChunkId, bytes: &Bytes| {
-                bytes.len() <= limits::CHUNK_BYTES_MAX && ChunkId::of(bytes) == *id
+            let is_answer = (1..=ids.len()).contains(&chunks.len());
+            let verify = |(id, bytes): (ChunkId, Option<Bytes>)| {
+                let Some(bytes) = bytes else { return Some(None) };
+                let chunk = Chunk::new(id.scope(), bytes);
+                (chunk.bytes().len() <= limits::CHUNK_BYTES_MAX && chunk.id() == id).then_some(Some(chunk))
             };
-            let mut asked = ids.iter().zip(&chunks);
-            let are_right = asked.all(|(id, chunk)| chunk.as_ref().is_none_or(|bytes| is_right(id, bytes)));
-            let is_answer = (1..=ids.len()).contains(&chunks.len()) && are_right;
-            is_answer.then_some(chunks)
+            let verified: Option<Vec<_>> = ids.into_iter().zip(chunks).map(verify).collect();
+            verified.filter(|_| is_answer)
         };
         let checked = self.parts.context.blocking.run(check).await;
         let wrong = || RegionError::unavailable("another node has given other chunks than it was asked for");
@@ -174,20 +180,45 @@ impl LocalRegion {
     ) -> Result<Vec<bool>, RegionError> {
         let context = &self.parts.context;
         if matches!(source, ChunkSource::Node(node) if *node == context.identity.node) {
-            let has = context.chunks.stored().has(ids).await;
-            return has.map_err(|error| unavailable(&error));
+            return self.has_chunks(ids).await;
         }
         let request = PeerRequest::Chunks(ChunkRequest::Has(ids.to_vec())).encode();
         self.ask_for_chunks(source, request).await
     }
 
+    /// Returns which of the chunks this node has. No running sweep removes them afterwards.
+    async fn has_chunks(&self, ids: &[ChunkId]) -> Result<Vec<bool>, RegionError> {
+        let context = &self.parts.context;
+        let stored = context.chunks.stored();
+        context.sweeps.protect(stored, ids);
+        stored.has(ids).await.map_err(|error| unavailable(&error))
+    }
+
     /// Those of the chunks that other nodes of this region need and have not got yet, such as those that have taken over a partition from this one.
     /// Who is there and does not answer may lack all of them.
     pub(crate) async fn lacked_by_others(&self, ids: &[ChunkId]) -> BTreeSet<ChunkId> {
+        self.claimed_by_others(ids, ChunkRequest::Lacks).await
+    }
+
+    /// Returns those of the chunks that a row, a reader or an unfinished write needs on this node
+    /// or on another reachable node of the region.
+    pub(crate) async fn in_use_in_region(&self, ids: &[ChunkId]) -> Result<BTreeSet<ChunkId>, RegionError> {
+        let mut in_use = self.claimed_by_others(ids, ChunkRequest::InUse).await;
+        in_use.extend(self.in_use_here(ids.to_vec()).await?);
+        Ok(in_use)
+    }
+
+    /// Sends a query about chunks to the other reachable nodes of the region and returns the union
+    /// of the responses. A node that fails to respond claims all chunks.
+    async fn claimed_by_others(
+        &self,
+        ids: &[ChunkId],
+        query: fn(Vec<ChunkId>) -> ChunkRequest,
+    ) -> BTreeSet<ChunkId> {
         let groups = self.parts.groups.as_ref();
         let others = groups.map_or_else(Vec::new, |groups| groups.others());
         let sources: Vec<ChunkSource> = others.into_iter().map(ChunkSource::Node).collect();
-        let request = PeerRequest::Chunks(ChunkRequest::Lacks(ids.to_vec())).encode();
+        let request = PeerRequest::Chunks(query(ids.to_vec())).encode();
         let asking = sources
             .iter()
             .map(|source| self.ask_for_chunks::<Vec<ChunkId>>(source, request.clone()));
@@ -196,27 +227,64 @@ impl LocalRegion {
             .collect()
     }
 
+    async fn in_use_here(&self, ids: Vec<ChunkId>) -> Result<Vec<ChunkId>, RegionError> {
+        let chunks = &self.parts.context.chunks;
+        // A write hands its chunks from a pin to the in-doubt list or to a row, so check in that
+        // order.
+        let (mut in_use, rest): (Vec<_>, Vec<_>) =
+            ids.into_iter().partition(|id| chunks.stored().is_pinned(id));
+        let in_doubt = self.chunks_in_doubt();
+        in_use.extend(rest.iter().filter(|id| in_doubt.contains(id)));
+        in_use.extend(
+            chunks
+                .referenced(rest)
+                .await
+                .map_err(|error| unavailable(&error))?,
+        );
+        Ok(in_use)
+    }
+
+    /// Returns the chunks of writes with an unknown outcome that may still commit, and drops the
+    /// entries of all other writes.
+    pub(crate) fn chunks_in_doubt(&self) -> BTreeSet<ChunkId> {
+        let context = &self.parts.context;
+        context.sweeps.in_doubt(|write: &InDoubt, deadline: Tick| {
+            if context.peer(&write.region).is_none() {
+                return context.clock.tick() >= deadline;
+            }
+            // Every node has the system partition, which stands in for one that it does not hold.
+            let partition = match context.groups.holds(write.partition) {
+                true => write.partition,
+                false => SYSTEM_PARTITION,
+            };
+            let received = context
+                .partitions
+                .read(partition, |view| view.coverage.as_of(write.region));
+            received.is_some_and(|received| received >= deadline)
+        })
+    }
+
     /// Begins to have some nodes of this region store a chunk. What is returned ends when a majority of them has it durably. The others go on for a
     /// moment; when all have ended, the place is given back.
     pub(crate) fn store_chunk(
         self: &Arc<Self>,
         holders: &[NodeId],
-        bytes: &Bytes,
+        chunk: &Chunk,
         place: Permit,
     ) -> impl Future<Output = Result<ChunkId, RegionError>> + Send + use<> {
         let (own, place) = (self.parts.context.identity.node, Arc::new(place));
         let request = match holders {
             [only] if *only == own => Bytes::new(),
-            _ => PeerRequest::Chunks(ChunkRequest::Put(bytes.clone())).encode(),
+            _ => PeerRequest::Chunks(ChunkRequest::Put(chunk.id().scope(), chunk.bytes().clone())).encode(),
         };
         let (told, stored) = mpsc::channel(holders.len().max(1));
         for node in holders.iter().copied() {
             let (region, place, told) = (Arc::clone(self), Arc::clone(&place), told.clone());
-            let (bytes, request) = (bytes.clone(), request.clone());
+            let (chunk, request) = (chunk.clone(), request.clone());
             tokio::spawn(async move {
                 let putting = async {
                     if node == own {
-                        return region.keep_chunk(bytes).await;
+                        return region.keep_uploaded_chunk(chunk).await;
                     }
                     let source = ChunkSource::Node(node);
                     region.ask_for_chunks::<ChunkId>(&source, request).await
@@ -244,14 +312,31 @@ impl LocalRegion {
         }
     }
 
+    /// Stores a chunk of an upload on this node, unless its owner is far over budget here.
+    async fn keep_uploaded_chunk(&self, chunk: Chunk) -> Result<ChunkId, RegionError> {
+        let (context, owner) = (&self.parts.context, chunk.id().owner());
+        if let Some(budget) = context.chunk_budget(owner) {
+            let stored = context.chunks.stored().owner_bytes(owner);
+            if stored.map_err(|error| unavailable(&error))? > budget.reject_above {
+                context.sweeps.request(owner, false);
+                return Err(RegionError::no_room_for_upload());
+            }
+        }
+        self.keep_chunk(chunk).await
+    }
+
     /// Stores a chunk on this node. What it names, if it is a manifest, and is not here, is got from others soon.
-    pub(crate) async fn keep_chunk(&self, bytes: Bytes) -> Result<ChunkId, RegionError> {
+    pub(crate) async fn keep_chunk(&self, chunk: Chunk) -> Result<ChunkId, RegionError> {
         let context = Arc::clone(&self.parts.context);
-        let unsynced = mutation::is_on(Mutation::AnswerBeforeChunk).then(|| ChunkId::of(&bytes));
+        let unsynced = mutation::is_on(Mutation::AnswerBeforeChunk).then(|| chunk.id());
         // A task of its own, since whoever has sent it may go: a manifest that is stored all the same must have its references, and what it names
         // must be looked for.
         let keeping = tokio::spawn(async move {
-            let (id, named) = context.chunks.put(bytes).await?;
+            context.sweeps.protect(context.chunks.stored(), &[chunk.id()]);
+            let (id, named) = context.chunks.put(chunk).await?;
+            if context.chunk_budget(id.owner()).is_some() {
+                context.sweeps.request(id.owner(), false);
+            }
             context.new_references.note(named);
             Ok::<_, ChunkError>(id)
         });
@@ -286,17 +371,17 @@ impl LocalRegion {
                 let given = self.give_chunks(&ids).await;
                 given.unwrap_or_else(|error| encode_answer(&Err::<(), _>(error)))
             }
-            ChunkRequest::Has(ids) => {
-                let has = self.parts.context.chunks.stored().has(&ids).await;
-                encode_answer(&has.map_err(|error| unavailable(&error)))
-            }
-            ChunkRequest::Put(_) if from.region != self.region() => {
+            ChunkRequest::Has(ids) => encode_answer(&self.has_chunks(&ids).await),
+            ChunkRequest::InUse(ids) => encode_answer(&self.in_use_here(ids).await),
+            ChunkRequest::Put(..) if from.region != self.region() => {
                 let reason = format!("{} stores chunks of objects: nothing was done", from.region);
                 let breaches = &self.parts.context.breaches;
                 breaches.note(Breach::Administration, from, &reason);
                 encode_answer(&Err::<(), _>(RegionError::Invalid(reason)))
             }
-            ChunkRequest::Put(bytes) => encode_answer(&self.keep_chunk(bytes).await),
+            ChunkRequest::Put(scope, bytes) => {
+                encode_answer(&self.keep_uploaded_chunk(Chunk::new(scope, bytes)).await)
+            }
             ChunkRequest::Lacks(ids) => {
                 let lacking = self.parts.context.chunks.lacking(ids).await;
                 let lacking = lacking.map(|lacking| lacking.into_values().flatten().collect::<Vec<_>>());

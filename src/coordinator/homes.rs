@@ -338,6 +338,18 @@ impl LocalRegion {
         Ok(context.partitions.vectors())
     }
 
+    /// Waits until every write that a partition leader of this region has received has ended, and
+    /// until this node has applied those that committed.
+    pub(crate) async fn settle_writes(&self) -> Result<(), RegionError> {
+        let Some(groups) = &self.parts.groups else {
+            return self.drain().await.map_err(RegionError::unavailable);
+        };
+        groups
+            .drained_vectors(self.parts.context.partitions.ids().collect())
+            .await?;
+        self.catch_up_with_region(PartitionScope::All).await
+    }
+
     /// Waits for the writes of clients that have gone away, which are made nevertheless. An error says why the outcome of some is not
     /// known.
     async fn drain(&self) -> Result<(), String> {

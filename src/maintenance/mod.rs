@@ -4,6 +4,7 @@
 //! No request waits for any of it. Must not change rows itself: the partitions do.
 
 mod compare;
+mod conflict_log;
 pub(crate) mod reclaim;
 pub mod retention;
 pub(crate) mod scrubber;

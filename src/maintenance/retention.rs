@@ -2,27 +2,22 @@
 //! oldest ledger entries over their limit.
 
 use std::collections::BTreeMap;
-use std::ops::ControlFlow;
 use std::sync::Arc;
 use std::time::Duration;
 
 use ractor::{Actor, ActorProcessingErr, ActorRef};
 
 use crate::context::NodeContext;
+use crate::maintenance::conflict_log::ConflictLogTrimmer;
 use crate::model::ids::PartitionId;
-use crate::model::limits;
 use crate::model::replication::retention::{Cut, Cutter, cut_bytes_min};
 use crate::model::vector::VersionVector;
 use crate::partition::{Maintenance, PartitionHandle, PartitionMessage};
 use crate::ports::error_chain;
-use crate::ports::store::{Durability, Family, StoreError, WriteSet};
 use crate::storage::partition::{ReadError, expired_outcomes, marks_from};
-use crate::wire::keys::row::KeyRange;
 
 /// How often logs are looked through.
 const INTERVAL: Duration = Duration::from_secs(1);
-/// How many of those looks pass between two at the ledger, which may have gigabytes.
-const LEDGER_TURNS: u32 = 30;
 /// Over the limit, logs are cut to this share of it, so that it is not met again at once.
 const CUT_TO_PERCENT: u64 = 90;
 /// Entries that one look at a log goes through: the next look goes on.
@@ -54,7 +49,7 @@ pub struct Retention {
     context: Arc<NodeContext>,
     partitions: Arc<[PartitionHandle]>,
     turn: u32,
-    losers_seen: Option<u64>,
+    conflict_log: ConflictLogTrimmer,
     was_over_limit: bool,
     /// This region's own changes that a log has forgotten and not all peers have acknowledged, by partition.
     forgotten: BTreeMap<PartitionId, VersionVector>,
@@ -76,7 +71,7 @@ impl Actor for RetentionActor {
             context,
             partitions,
             turn: 0,
-            losers_seen: None,
+            conflict_log: ConflictLogTrimmer::default(),
             was_over_limit: false,
             forgotten: BTreeMap::new(),
         })
@@ -123,9 +118,7 @@ impl Retention {
         self.show_missing();
         self.forget_outcomes().await;
         self.turn = self.turn.wrapping_add(1);
-        if self.turn.is_multiple_of(LEDGER_TURNS) {
-            self.trim_ledger().await;
-        }
+        self.conflict_log.trim_if_due(&self.context).await;
     }
 
     /// Other regions' changes reach the peers from their own regions.
@@ -197,47 +190,6 @@ impl Retention {
             self.was_over_limit = is_over;
         }
     }
-
-    async fn trim_ledger(&mut self) {
-        let ids = self.context.partitions.ids();
-        let written: u64 = ids
-            .map(|id| self.context.partitions.read(id, |view| view.losers_written))
-            .sum();
-        if self.losers_seen == Some(written) {
-            return; // Nothing new has been lost.
-        }
-        let context = Arc::clone(&self.context);
-        let planned = self
-            .context
-            .blocking
-            .run(move || plan_ledger_trim(&context))
-            .await;
-        match planned {
-            Ok(Ok(None)) => self.losers_seen = Some(written),
-            Ok(Ok(Some((range, count)))) => {
-                tracing::warn!(
-                    region = %self.context.identity.region, count, limit = limits::LEDGER_ENTRIES_MAX,
-                    "the conflict ledger is over its limit: its oldest entries go"
-                );
-                let mut set = WriteSet::new();
-                set.delete_range(Family::Losers, &range.from, &range.to);
-                let region = self.context.identity.region;
-                self.context.committer.submit(
-                    set,
-                    Durability::Synced,
-                    Box::new(move |result| {
-                        if let Err(error) = result {
-                            tracing::warn!(%region, %error, "trimming the conflict ledger failed; it is tried again");
-                        }
-                    }),
-                );
-            }
-            Ok(Err(error)) => {
-                tracing::error!(region = %self.context.identity.region, %error, "looking through the conflict ledger failed");
-            }
-            Err(_) => {} // The runtime stops.
-        }
-    }
 }
 
 fn plan_cut(context: &NodeContext, partition: PartitionId, turn: u32) -> Result<Option<Cut>, ReadError> {
@@ -279,29 +231,4 @@ fn excess_bytes(context: &NodeContext, log_bytes: u64) -> u64 {
     let target = u128::from(limit) * u128::from(CUT_TO_PERCENT) / 100;
     let excess = u128::from(total).saturating_sub(target);
     u64::try_from(excess * u128::from(log_bytes) / u128::from(total)).unwrap_or(u64::MAX)
-}
-
-/// The oldest ledger entries that are over the limit, and how many they are.
-fn plan_ledger_trim(context: &NodeContext) -> Result<Option<(KeyRange, u64)>, StoreError> {
-    let mut count = 0_u64;
-    let end = vec![u8::MAX; 32];
-    context.store.scan(Family::Losers, &[], &end, &mut |_, _| {
-        count += 1;
-        ControlFlow::Continue(())
-    })?;
-    let excess = count.saturating_sub(limits::LEDGER_ENTRIES_MAX);
-    if excess == 0 {
-        return Ok(None);
-    }
-    let (mut passed, mut first_kept) = (0, None);
-    context.store.scan(Family::Losers, &[], &end, &mut |key, _| {
-        passed += 1;
-        // `>`: the first one after those that go.
-        if passed > excess {
-            first_kept = Some(key.to_vec());
-            return ControlFlow::Break(());
-        }
-        ControlFlow::Continue(())
-    })?;
-    Ok(first_kept.map(|to| (KeyRange { from: Vec::new(), to }, excess)))
 }

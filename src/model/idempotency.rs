@@ -101,6 +101,14 @@ impl IdempotencyScope {
         let tenant = self.namespace.whole_tenant();
         tenant.unwrap_or_else(|| self.namespace.clone())
     }
+
+    /// Returns the names under which the outcome is tallied: the holder and, if it differs, the
+    /// namespace.
+    pub fn tallied_under(&self) -> impl Iterator<Item = Namespace> + use<> {
+        let holder = self.holder();
+        let namespace = (self.namespace != holder).then(|| self.namespace.clone());
+        std::iter::once(holder).chain(namespace)
+    }
 }
 
 /// What the store decided about a request: what each of its writes did, or which one was refused.
@@ -163,6 +171,12 @@ pub enum NotDecided {
         .0.records, .0.bytes
     )]
     Full(IdempotencyTally),
+    /// The idempotency records of the namespace or its tenant have reached the quota's allowance.
+    #[error(
+        "the idempotency records of the namespace or its tenant have reached the {0} bytes that its quota allows, so \
+         nothing was done; send the request without Idempotency-Key, retry when records have expired, or raise the quota"
+    )]
+    OverAllowance(u64),
     /// It adds to a namespace that has used up its quota, or whose tenant has.
     #[error(transparent)]
     UsedUp(#[from] UsedUp),

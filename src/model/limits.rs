@@ -90,7 +90,8 @@ pub const SIBLINGS_MAX: usize = 64;
 /// [`SIBLINGS_MAX`].
 pub const CONTEXT_VERSIONS_MAX: usize = REGIONS_MAX * SIBLINGS_MAX;
 
-/// Entries of the conflict ledger that a node keeps; the oldest go first, counted and logged.
+/// Entries of the conflict ledger that a node keeps. Above this number, the tenants with the most
+/// entries lose their oldest ones.
 pub const LEDGER_ENTRIES_MAX: u64 = 1_000_000;
 
 /// Leaves of a partition's digest, as a power of two: at 10 M rows in 64 partitions a leaf covers 150 rows, and all

@@ -31,6 +31,7 @@ struct Search {
     /// When it goes on.
     due: Tick,
     upto: Option<ChunkId>,
+    /// Missing chunks found in the scope of `upto`.
     found: u64,
 }
 
@@ -69,7 +70,9 @@ impl MissingChunks {
         self.chunks.len()
     }
 
-    /// About how many there are, also while a search goes on: ids are hashes, so the part that was looked through is like the rest.
+    /// About how many there are, also while a search goes on. Hashes are uniform within a scope, so
+    /// the searched part of the current scope predicts the rest of it. Later scopes are not
+    /// included.
     #[must_use]
     pub fn expected(&self) -> u64 {
         let known = self.chunks.len() as u64 + self.passed_over;
@@ -81,7 +84,7 @@ impl MissingChunks {
         else {
             return known;
         };
-        let [first, second, ..] = *upto.as_bytes();
+        let [first, second, ..] = upto.hash();
         // Of 65 536 parts.
         let searched = u64::from(u16::from_be_bytes([first, second])) + 1;
         known + found.saturating_mul(65_536 - searched) / searched
@@ -139,10 +142,14 @@ impl MissingChunks {
         if before.upto.is_none() {
             self.passed_over = 0;
         }
-        self.search = next.map(|next| Search {
-            due: now,
-            upto: Some(next),
-            found: before.found + found.len() as u64,
+        self.search = next.map(|next| {
+            let is_in_scope = |id: &ChunkId| id.scope() == next.scope();
+            let earlier = before.upto.filter(is_in_scope).map_or(0, |_| before.found);
+            Search {
+                due: now,
+                upto: Some(next),
+                found: earlier + found.iter().filter(|id| is_in_scope(id)).count() as u64,
+            }
         });
         self.note(found, now);
     }
@@ -217,8 +224,8 @@ mod tests {
     use super::*;
 
     fn chunk(first: u8) -> ChunkId {
-        let mut hash = [0; 32];
-        hash[0] = first;
+        let mut hash = [0; ChunkId::BYTES];
+        hash[ChunkId::BYTES - 32] = first;
         ChunkId::from_bytes(hash)
     }
 

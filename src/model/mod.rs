@@ -4,6 +4,7 @@ pub mod access;
 pub mod agreement;
 pub mod bucket;
 pub mod change;
+pub mod chunk;
 pub mod coverage;
 pub mod decider;
 pub mod digest;

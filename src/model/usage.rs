@@ -3,6 +3,9 @@
 //!
 //! Counted is what clients have written: keys, members, fields and values. What rows hold beside that is not, so that a value of the same
 //! length changes nothing, and neither does one that was deleted and is only remembered. Of objects all bytes count, wherever they are.
+//!
+//! Everything else that a client can cause to be stored is limited in proportion to the byte quota:
+//! see [`allowance`] and [`ChunkBudget`] (decision 0049).
 
 use std::collections::BTreeMap;
 use std::ops::AddAssign;
@@ -21,6 +24,8 @@ pub struct Usage {
     pub records: u64,
     /// Objects of other regions may claim any size: no number of them is too much for this, and all of it is gone when they are.
     pub bytes: u128,
+    /// [`Self::bytes`] plus tombstones, delete markers, metadata, tags and a fixed charge per row.
+    pub footprint: u128,
 }
 
 /// Without those that take nothing, and without the store's own. What a tenant has together is in it as one more.
@@ -33,6 +38,7 @@ impl Usage {
         Self {
             records: self.records.saturating_add_signed(growth.records),
             bytes: self.bytes.saturating_add_signed(growth.bytes),
+            footprint: self.footprint.saturating_add_signed(growth.footprint),
         }
     }
 
@@ -41,7 +47,26 @@ impl Usage {
         Growth {
             records: self.records.wrapping_sub(before.records).cast_signed(),
             bytes: self.bytes.wrapping_sub(before.bytes).cast_signed(),
+            footprint: self.footprint.wrapping_sub(before.footprint).cast_signed(),
         }
+    }
+
+    /// Returns whether there is data that a client can read, as opposed to tombstones only.
+    #[must_use]
+    pub fn has_data(self) -> bool {
+        self.records > 0 || self.bytes > 0
+    }
+
+    /// Returns the part of the footprint that is not client data.
+    #[must_use]
+    pub fn overhead_bytes(self) -> u128 {
+        self.footprint.saturating_sub(self.bytes)
+    }
+
+    /// Returns the limit for [`Self::overhead_bytes`]: the allowance plus the unused part of the
+    /// quota.
+    fn overhead_bytes_max(self, quota_bytes: u64) -> u128 {
+        u128::from(allowance(quota_bytes)) + u128::from(quota_bytes).saturating_sub(self.bytes)
     }
 }
 
@@ -50,6 +75,7 @@ impl AddAssign for Usage {
     fn add_assign(&mut self, more: Self) {
         self.records = self.records.saturating_add(more.records);
         self.bytes = self.bytes.saturating_add(more.bytes);
+        self.footprint = self.footprint.saturating_add(more.footprint);
     }
 }
 
@@ -58,6 +84,7 @@ impl AddAssign for Usage {
 pub struct Growth {
     pub records: i64,
     pub bytes: i128,
+    pub footprint: i128,
 }
 
 impl Growth {
@@ -65,9 +92,11 @@ impl Growth {
     #[must_use]
     pub fn of_row(id: &RowId, before: Option<&Row>, after: Option<&Row>) -> Self {
         let size = |row: Option<&Row>| i128::from(row.map_or(0, |row| row.size_bytes(id)));
+        let footprint = |row: Option<&Row>| i128::from(row.map_or(0, |row| row.footprint_bytes(id)));
         Self {
             records: 0,
             bytes: size(after) - size(before),
+            footprint: footprint(after) - footprint(before),
         }
     }
 
@@ -76,7 +105,7 @@ impl Growth {
     pub fn of_record(was_listed: bool, is_listed: bool) -> Self {
         Self {
             records: i64::from(is_listed) - i64::from(was_listed),
-            bytes: 0,
+            ..Self::default()
         }
     }
 }
@@ -85,6 +114,7 @@ impl AddAssign for Growth {
     fn add_assign(&mut self, more: Self) {
         self.records += more.records;
         self.bytes += more.bytes;
+        self.footprint += more.footprint;
     }
 }
 
@@ -124,15 +154,51 @@ pub struct Quota {
 }
 
 impl Quota {
-    /// How much of it is used, of records or of bytes, whichever is more: 1 is all.
+    /// How much of it is used, of records, bytes or overhead, whichever is most: 1 is all.
     #[must_use]
     pub fn used_ratio(self, usage: Usage) -> f64 {
         let ratio = |used: u128, allowed: Option<u64>| Some(used as f64 / allowed?.max(1) as f64);
         let ratios = [
             ratio(usage.records.into(), self.records),
             ratio(usage.bytes, self.bytes),
+            self.bytes
+                .map(|bytes| usage.overhead_bytes() as f64 / usage.overhead_bytes_max(bytes) as f64),
         ];
         ratios.into_iter().flatten().fold(0.0, f64::max)
+    }
+}
+
+/// Returns the room that a byte quota grants to each kind of bookkeeping: row overhead, idempotency
+/// records and conflict log entries.
+#[must_use]
+pub fn allowance(quota_bytes: u64) -> u64 {
+    quota_bytes.saturating_add(limits::ALLOWANCE_BYTES_MIN)
+}
+
+/// Thresholds for the total size of one owner's chunks on a node, referenced or not.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct ChunkBudget {
+    /// Above this size, unreferenced chunks are collected without waiting for the grace period.
+    pub collect_above: u64,
+    /// An upload waits if it would take the total above this size.
+    pub wait_above: u64,
+    /// Above this size, the node rejects chunks even of uploads that another node has admitted.
+    pub reject_above: u64,
+}
+
+impl ChunkBudget {
+    /// Returns a budget with room for all live data and for one upload that replaces all of it.
+    #[must_use]
+    pub fn new(usage: Usage, quota_bytes: u64) -> Self {
+        // Usage can exceed the quota, for example after the quota was lowered.
+        let live = u64::try_from(usage.bytes).unwrap_or(u64::MAX).max(quota_bytes);
+        let spare = live.saturating_add(live.saturating_mul(3).min(limits::CHUNK_SLACK_BYTES_MAX));
+        let room = spare.saturating_add(limits::CHUNK_HEADROOM_BYTES);
+        Self {
+            collect_above: live.saturating_add(spare / 2),
+            wait_above: live.saturating_add(room),
+            reject_above: live.saturating_add(room.saturating_mul(2)),
+        }
     }
 }
 
@@ -165,8 +231,15 @@ fn described(is_of_tenant: bool, usage: Usage, quota: Quota) -> String {
         true => ("the tenant", "an admin of the cluster"),
         false => ("the namespace", "an admin"),
     };
+    let overhead = usage.overhead_bytes();
+    let overhead_max = quota.bytes.map(|bytes| usage.overhead_bytes_max(bytes));
+    let overhead = overhead_max
+        .filter(|max| overhead >= *max)
+        .map_or_else(String::new, |max| {
+            format!(", and {overhead} of {max} bytes for tombstones, delete markers and metadata")
+        });
     format!(
-        "{who} has used up its quota in this region ({both}): nothing was done; delete what is not needed, or let {admin} raise the quota \
+        "{who} has used up its quota in this region ({both}{overhead}): nothing was done; delete what is not needed, or let {admin} raise the quota \
          (`atoll namespace set`)"
     )
 }
@@ -180,7 +253,11 @@ impl UsedUp {
             usage,
             quota,
         };
-        let any = Growth { records: 1, bytes: 1 };
+        let any = Growth {
+            records: 1,
+            bytes: 1,
+            footprint: 1,
+        };
         used_up.forbids(any).then_some(used_up)
     }
 
@@ -188,13 +265,17 @@ impl UsedUp {
     #[must_use]
     pub fn forbids(&self, growth: Growth) -> bool {
         let Self::Quota { usage, quota, .. } = self else {
-            return growth.records > 0 || growth.bytes > 0;
+            return growth.records > 0 || growth.footprint > 0;
         };
         // `>=`: where all is taken, there is no room for more.
         let is_used_up =
             |used: u128, allowed: Option<u64>| allowed.is_some_and(|allowed| used >= u128::from(allowed));
         (growth.records > 0 && is_used_up(usage.records.into(), quota.records))
             || (growth.bytes > 0 && is_used_up(usage.bytes, quota.bytes))
+            || (growth.footprint > 0
+                && quota
+                    .bytes
+                    .is_some_and(|bytes| usage.overhead_bytes() >= usage.overhead_bytes_max(bytes)))
     }
 }
 
@@ -214,6 +295,7 @@ mod tests {
     const USAGE: Usage = Usage {
         records: 10,
         bytes: 500,
+        footprint: 500,
     };
 
     fn used_up(records: Option<u64>, bytes: Option<u64>) -> Option<UsedUp> {
@@ -224,7 +306,11 @@ mod tests {
     fn a_quota_that_is_used_up_forbids_only_what_adds_to_it() {
         assert_eq!(used_up(None, None), None);
         assert_eq!(used_up(Some(11), Some(501)), None);
-        let growth = |records, bytes| Growth { records, bytes };
+        let growth = |records, bytes| Growth {
+            records,
+            bytes,
+            footprint: bytes,
+        };
         let of_records = used_up(Some(10), Some(501)).unwrap();
         assert!(of_records.forbids(growth(1, 0)) && !of_records.forbids(growth(0, 9)));
         let of_bytes = used_up(None, Some(400)).unwrap();
@@ -250,14 +336,22 @@ mod tests {
     #[test]
     fn changes_name_those_namespaces_that_take_another_amount() {
         let [shop, bank]: [Namespace; 2] = ["shop", "bank"].map(|name| name.parse().unwrap());
-        let growth = |records, bytes| Growth { records, bytes };
+        let growth = |records, bytes| Growth {
+            records,
+            bytes,
+            footprint: bytes,
+        };
         let before = NamespaceUsage::from([(shop.clone(), USAGE)]);
         let mut changes = UsageChanges::default();
         changes.note(&shop, growth(0, 3));
         changes.note(&shop, growth(0, -3));
         changes.note(&bank, growth(1, 7));
         changes.note(&Namespace::system(), growth(1, 7));
-        let usage = Usage { records: 1, bytes: 7 };
+        let usage = Usage {
+            records: 1,
+            bytes: 7,
+            footprint: 7,
+        };
         assert_eq!(changes.applied_to(&before), [(bank, usage)].into());
         let mut changes = UsageChanges::default();
         changes.note(&shop, growth(-10, -501));
@@ -299,6 +393,7 @@ mod tests {
         let mut sum = Usage {
             records: u64::MAX,
             bytes: u128::MAX,
+            footprint: u128::MAX,
         };
         sum += USAGE;
         assert_eq!(sum.growth_since(USAGE).records, -11);
@@ -310,17 +405,32 @@ mod tests {
         let namespaces = names.map(|name| name.parse::<Namespace>().unwrap());
         let mut changes = UsageChanges::default();
         for namespace in &namespaces {
-            changes.note(namespace, Growth { records: 1, bytes: 7 });
+            changes.note(
+                namespace,
+                Growth {
+                    records: 1,
+                    bytes: 7,
+                    footprint: 7,
+                },
+            );
         }
         let found = changes.applied_to(&NamespaceUsage::new());
         let tenant = |name: &str| found[&Namespace::all_of(name.parse().unwrap())];
         let twice = Usage {
             records: 2,
             bytes: 14,
+            footprint: 14,
         };
         assert_eq!(
             (tenant("acme"), tenant("acme2")),
-            (twice, Usage { records: 1, bytes: 7 })
+            (
+                twice,
+                Usage {
+                    records: 1,
+                    bytes: 7,
+                    footprint: 7
+                }
+            )
         );
         assert_eq!(found.len(), 6);
     }

@@ -151,7 +151,11 @@ fn of_a_namespace_that_is_used_up_only_what_does_not_add_to_it_is_made() {
     let mut tables = Tables::default();
     let (_, _, overlay) = execute(&tables, &[vec![put("a")]]);
     tables.write(overlay);
-    let usage = Usage { records: 1, bytes: 2 };
+    let usage = Usage {
+        records: 1,
+        bytes: 2,
+        footprint: 2,
+    };
     let quota = Quota {
         records: Some(1),
         bytes: Some(2),

@@ -217,7 +217,11 @@ fn where_all_bytes_are_used_up_uploads_are_finished_and_objects_deleted() {
     let mut region = Region::new();
     region.execute(&[upload(&[0], &[]), add_part(1), add_part(2)]);
     let (usage, quota) = (
-        Usage { records: 1, bytes: 1 },
+        Usage {
+            records: 1,
+            bytes: 1,
+            footprint: 1,
+        },
         Quota {
             records: None,
             bytes: Some(1),

@@ -17,6 +17,7 @@ use crate::config::ClusterConfig;
 use crate::context::access::{AccessCatalog, AccessRules};
 use crate::context::admissions::Admissions;
 use crate::context::breaches::Breaches;
+use crate::context::chunk_sweeps::ChunkSweeps;
 use crate::context::configuration::{Configuration, ConfigurationView};
 use crate::context::counts::ConflictCounts;
 use crate::context::errors::RegionError;
@@ -368,6 +369,7 @@ fn make_context(
         scrub: Mutex::default(),
         scrub_wanted: Notify::new(),
         acknowledged: Notify::new(),
+        sweeps: ChunkSweeps::default(),
         new_references: ReferenceQueue::default(),
         missing_chunks: Mutex::default(),
         ended: Default::default(),

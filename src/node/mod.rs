@@ -21,13 +21,15 @@ mod object_metrics;
 #[cfg(test)]
 mod objects_test;
 #[cfg(test)]
-mod objects_test_kit;
+pub(crate) mod objects_test_kit;
 mod open;
 mod open_files;
 mod otlp;
 #[cfg(test)]
 mod partial_test;
 mod peers;
+#[cfg(test)]
+mod quota_test;
 mod reloadable_server;
 mod request_metrics;
 #[cfg(test)]

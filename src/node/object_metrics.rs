@@ -13,6 +13,8 @@ pub(super) fn show_objects(page: &mut Page, context: &NodeContext) {
         .gauge("chunks_bytes", stored.bytes);
     page.about("What they take on the disk, with what was removed and is still there")
         .gauge("chunks_disk_bytes", stored.disk_bytes);
+    page.about("Unreferenced chunks removed before the end of the grace period because of a quota")
+        .counter("chunks_swept", context.sweeps.removed.get());
     let missing = context.missing_chunks();
     page.about("About how many chunks this node lacks that its rows need")
         .gauge("chunks_missing", missing.expected());

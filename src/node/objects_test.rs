@@ -11,6 +11,7 @@ use tokio::time::{sleep, timeout};
 use crate::config::ObjectsOptions;
 use crate::context::errors::RegionError;
 use crate::context::peer_node::PeerNode;
+use crate::model::chunk::ChunkScope;
 use crate::model::ids::PartitionId;
 use crate::model::limits::{CHUNK_BYTES_MAX, OBJECT_CHUNKS_MAX, OBJECT_INLINE_BYTES_MAX, READ_CHUNKS_MAX};
 use crate::model::object::{ChunkId, ChunkRef, ObjectBytes, null_version};
@@ -18,7 +19,7 @@ use crate::model::record::{RecordId, RecordType};
 use crate::model::request::Precondition;
 use crate::model::session::Consistency;
 use crate::node::objects_test_kit::{
-    GRACE, Site, TIMEOUT, content, key, photos, stop, two_regions, until, version_of,
+    GRACE, Site, TIMEOUT, content, destination, key, photos, stop, two_regions, until, version_of,
 };
 use crate::objects::{Objects, StoreFailure};
 use crate::peers::question;
@@ -107,7 +108,8 @@ async fn a_body_that_breaks_off_stores_no_object() {
     let admission = site.node.region().admit(0, None).unwrap();
     let body = stream::iter([Ok(content("a", CHUNK_BYTES_MAX)), Err("the client is gone")]);
     let (bucket, key) = (photos(), key("a"));
-    let storing = site.objects.store(&bucket, &key, body, |_| {}, &admission);
+    let to = destination(&bucket, &key);
+    let storing = site.objects.store(&to, None, body, |_| {}, &admission);
     let failure = Box::pin(storing).await.err();
     assert!(matches!(failure, Some(StoreFailure::Body("the client is gone"))));
 }
@@ -128,7 +130,7 @@ async fn parts_become_one_object() {
     let admission = site.node.region().admit(0, None).unwrap();
     let joined = site
         .objects
-        .join(&photos(), &key("a"), &parts, &admission)
+        .join(&destination(&photos(), &key("a")), &parts, &admission)
         .await
         .unwrap();
     assert_eq!(shape(&joined.bytes), ("manifests", 2));
@@ -137,7 +139,7 @@ async fn parts_become_one_object() {
     let small = [Arc::clone(&parts[1]), Arc::clone(&parts[1])];
     let joined = site
         .objects
-        .join(&photos(), &key("a"), &small, &admission)
+        .join(&destination(&photos(), &key("a")), &small, &admission)
         .await
         .unwrap();
     assert_eq!((joined.size, shape(&joined.bytes)), (14, ("inline", 14)));
@@ -225,7 +227,7 @@ async fn bytes_follow_their_records_and_come_at_once_where_somebody_reads() {
         region: thief.region,
         node: thief.node,
     };
-    let request = PeerRequest::Chunks(ChunkRequest::Put(foreign.clone())).encode();
+    let request = PeerRequest::Chunks(ChunkRequest::Put(ChunkScope::default(), foreign.clone())).encode();
     let answer = question::execute(eu[0].node.context(), from, &request)
         .await
         .unwrap();
@@ -281,7 +283,7 @@ async fn what_another_node_still_has_to_get_is_no_garbage() {
     let (old, new) = (&sites[0], &sites[1]);
     new.disk.set_full(true);
     let chunks = &old.node.context().chunks;
-    let (id, _) = chunks.put(Bytes::from_static(b"a")).await.unwrap();
+    let (id, _) = chunks.put(Bytes::from_static(b"a").into()).await.unwrap();
     // As where a partition was taken over by a node that has no room for its chunks.
     let record = RecordId::new(photos(), RecordType::Object, key("a"));
     let row = RowKey::encode(PartitionId(1), &record.sub_row(null_version()));

@@ -25,7 +25,7 @@ use crate::model::session::Consistency;
 use crate::node::assemble::{Assembly, NodePorts};
 use crate::node::kit::{ports_on, start, surface};
 use crate::node::partial_test::ports_among;
-use crate::objects::{Objects, Stored};
+use crate::objects::{Destination, Objects, Stored, UploadKind};
 use crate::peers::kit_test::Addresses;
 use crate::storage::{ChunkMemory, MemoryChunks};
 use crate::transport::test_cluster::Cluster;
@@ -63,8 +63,19 @@ pub(super) fn key(name: &str) -> Key {
     Key::new(name).unwrap()
 }
 
+pub(super) fn destination<'a>(bucket: &'a Namespace, key: &'a Key) -> Destination<'a> {
+    Destination {
+        bucket,
+        key,
+        writer: None,
+        kind: UploadKind::Object {
+            keeps_versions: false,
+        },
+    }
+}
+
 /// So many bytes, of which no two chunks are alike.
-pub(super) fn content(name: &str, len: usize) -> Bytes {
+pub(crate) fn content(name: &str, len: usize) -> Bytes {
     let mut bytes = vec![0; len];
     let mut hasher = blake3::Hasher::new();
     hasher.update(name.as_bytes());
@@ -124,7 +135,8 @@ impl Site {
         let (admission, mut seen) = (self.node.region().admit(0, None).unwrap(), Vec::new());
         let see = |part: &[u8]| seen.extend_from_slice(part);
         let (bucket, key) = (photos(), key(name));
-        let storing = self.objects.store(&bucket, &key, body, see, &admission);
+        let to = destination(&bucket, &key);
+        let storing = self.objects.store(&to, None, body, see, &admission);
         let stored = Box::pin(storing).await.unwrap();
         assert!(seen == *bytes && stored.size == bytes.len() as u64);
         stored

@@ -308,7 +308,9 @@ fn verify_outcomes(
             unreadable += 1;
             return ControlFlow::Continue(());
         };
-        *records.entry(Some(key.scope.holder())).or_default() += 1;
+        for holder in key.scope.tallied_under() {
+            *records.entry(Some(holder)).or_default() += 1;
+        }
         let time_key = OutcomeTimeKey {
             partition,
             at: outcome.at,

@@ -8,6 +8,7 @@ use futures_util::stream::FuturesUnordered;
 use tokio::time::{Instant, sleep, timeout_at};
 
 use crate::context::admissions::Admission;
+use crate::context::chunk_sweeps::InDoubt;
 use crate::context::errors::{Committed, RegionError};
 use crate::context::peer_region::{PeerRegion, majority};
 use crate::context::views::Answer;
@@ -15,18 +16,128 @@ use crate::coordinator::{ChunkSource, Response};
 use crate::model::bucket::ObjectQuery;
 use crate::model::ids::{Key, Namespace, PartitionId};
 use crate::model::limits;
-use crate::model::object::{ChunkId, ObjectBytes, ObjectVersion};
+use crate::model::object::{ChunkId, ObjectVersion};
 use crate::model::request::{Action, Operation, Query, Request, Transaction};
 use crate::model::session::{Consistency, SessionToken};
 use crate::objects::Objects;
+use crate::ports::clock::Clock as _;
 
 /// How often another region is asked whether it has got bytes.
 const POLL: Duration = Duration::from_millis(50);
+
+/// How long after its timeout a write may still be on its way to a partition leader.
+const DELIVERY_TIME_MAX: Duration = Duration::from_secs(5);
+
+/// Keeps sweeps from removing the chunks of a write if it is dropped before the outcome is known,
+/// for example because the client has disconnected.
+struct PendingChunks<'a> {
+    objects: &'a Objects,
+    chunks: Vec<InDoubt>,
+    timeout: Duration,
+}
+
+impl Drop for PendingChunks<'_> {
+    fn drop(&mut self) {
+        if self.chunks.is_empty() {
+            return;
+        }
+        // Purges the entries of earlier writes that have settled.
+        self.objects.region.chunks_in_doubt();
+        let context = self.objects.context();
+        let deadline = context.clock.tick().plus(self.timeout + DELIVERY_TIME_MAX);
+        context.sweeps.add_in_doubt(self.chunks.drain(..), deadline);
+    }
+}
+
+/// Returns whether a write that failed with this error may still take effect in this region.
+fn may_still_commit(error: &RegionError) -> bool {
+    match error {
+        RegionError::Unavailable { outcome_unknown, .. } => *outcome_unknown,
+        RegionError::TimedOut { committed, .. } => !matches!(committed, Committed::No),
+        RegionError::Internal(_) => true,
+        _ => false,
+    }
+}
 
 impl Objects {
     /// Executes a write or a read of records. Writes with a condition are decided by the home region of the bucket; all else is done at the
     /// level of the request, or of the bucket if that has none. At `global_quorum` a region counts when it has the bytes, too.
     pub(crate) async fn execute(
+        &self,
+        request: Request,
+        admission: &Admission,
+    ) -> Result<Answer, RegionError> {
+        match self.sweepable_version(&request) {
+            Some((key, version)) => Box::pin(self.write_sweepable(request, &key, &version, admission)).await,
+            None => self.execute_request(request, admission).await,
+        }
+    }
+
+    /// Returns the object version or part that a request writes, if sweeps can remove its chunks.
+    fn sweepable_version(&self, request: &Request) -> Option<(Key, Arc<ObjectVersion>)> {
+        let Action::Write(transaction) = &request.action else {
+            return None;
+        };
+        transaction.writes.iter().find_map(|write| {
+            let version = match &write.operation {
+                Operation::PutObject { version, .. } => version,
+                Operation::UpdateUpload { set, .. } => &set.first()?.1,
+                _ => return None,
+            };
+            let has_budget = |id: &ChunkId| self.context().chunk_budget(id.owner()).is_some();
+            version
+                .chunks()
+                .iter()
+                .any(has_budget)
+                .then(|| (write.key.clone(), Arc::clone(version)))
+        })
+    }
+
+    /// Writes a row whose chunks the grace period does not protect (decision 0049).
+    ///
+    /// A node that considers this one unreachable sweeps without regard to its pins. The first
+    /// check avoids writing a row without data. The second ensures that no such row is
+    /// acknowledged.
+    async fn write_sweepable(
+        &self,
+        request: Request,
+        key: &Key,
+        version: &ObjectVersion,
+        admission: &Admission,
+    ) -> Result<Answer, RegionError> {
+        let partition = self.partition(&request.namespace, key);
+        self.restore_majority(partition, version, admission).await?;
+        let home = self.region.namespace(&request.namespace).home_region;
+        let regions = [Some(self.region.region()), request.region, home];
+        let in_doubt = |chunk| {
+            regions.into_iter().flatten().map(move |region| InDoubt {
+                chunk,
+                partition,
+                region,
+            })
+        };
+        let mut pending = PendingChunks {
+            objects: self,
+            chunks: version.chunks().into_iter().flat_map(in_doubt).collect(),
+            timeout: request.timeout,
+        };
+        let result = self.execute_request(request, admission).await;
+        if !result.as_ref().is_err_and(may_still_commit) {
+            pending.chunks.clear();
+        }
+        if matches!(&result, Ok(Answer::Written(written)) if written.outcome.is_ok()) {
+            let restored = self.restore_majority(partition, version, admission).await;
+            restored.map_err(|error| RegionError::Unavailable {
+                reason: format!(
+                    "the object was written, but too few nodes confirm its data ({error}); upload it again"
+                ),
+                outcome_unknown: true,
+            })?;
+        }
+        result
+    }
+
+    async fn execute_request(
         &self,
         mut request: Request,
         admission: &Admission,
@@ -128,14 +239,8 @@ impl Objects {
         version: &ObjectVersion,
         deadline: Instant,
     ) -> Result<(), String> {
-        let mut chunks = version.chunks();
-        if let ObjectBytes::Manifests(manifests) = &version.bytes {
-            for manifest in manifests {
-                let named = self.named_by(partition, manifest.id).await;
-                let named = named.map_err(|error| error.to_string())?;
-                chunks.extend(named.iter().map(|chunk| chunk.id));
-            }
-        }
+        let chunks = self.all_chunks(partition, version).await;
+        let chunks = chunks.map_err(|error| error.to_string())?;
         let waiting = self.wait_for_regions(partition, &chunks);
         timeout_at(deadline, waiting).await.map_err(|_| {
             "the object is durable in this region and goes to all others, but a majority has not got its bytes in time".to_owned()

@@ -14,6 +14,8 @@ mod garbage;
 mod lifecycle;
 mod pull;
 mod read;
+mod reservation;
+mod sweep;
 mod upload;
 
 use std::sync::Arc;
@@ -27,8 +29,10 @@ use crate::model::ids::{Key, Namespace, PartitionId};
 use crate::model::placement::partition_of;
 use crate::objects::lifecycle::ReadRules;
 use crate::objects::read::Fetches;
+use crate::objects::reservation::Reservations;
 
 pub(crate) use garbage::GARBAGE_LOOKS;
+pub(crate) use reservation::{Destination, UploadKind};
 pub(crate) use upload::{StoreFailure, Stored};
 
 /// The objects of a region, as one of its nodes serves them. Cheap to clone.
@@ -38,6 +42,7 @@ pub(crate) struct Objects {
     /// How long chunks stay that nobody needs.
     grace: Duration,
     fetches: Arc<Fetches>,
+    reservations: Arc<Reservations>,
 }
 
 impl Objects {
@@ -46,6 +51,7 @@ impl Objects {
             region,
             grace: options.garbage_grace,
             fetches: Arc::default(),
+            reservations: Arc::default(),
         }
     }
 
@@ -54,6 +60,7 @@ impl Objects {
         tokio::join!(
             keep_going("getting missing chunks", || Box::pin(self.pull())),
             keep_going("removing unused chunks", || Box::pin(self.collect_garbage())),
+            keep_going("enforcing chunk budgets", || Box::pin(self.sweep_on_request())),
             keep_going("ending objects", || Box::pin(self.tend_lifecycles(read_rules))),
             keep_going("reading chunks again", || Box::pin(self.scrub(scrub_interval)))
         );

@@ -125,12 +125,12 @@ impl Objects {
                 };
                 let rest = asked.split_off(chunks.len());
                 for (id, chunk) in asked.into_iter().zip(chunks) {
-                    let Some(bytes) = chunk else {
+                    let Some(chunk) = chunk else {
                         lacking.push(id);
                         continue;
                     };
-                    let len = bytes.len();
-                    match self.region.keep_chunk(bytes).await {
+                    let len = chunk.bytes().len();
+                    match self.region.keep_chunk(chunk).await {
                         Ok(_) => context.missing_chunks().note_pulled(&id, len),
                         Err(error) => {
                             tracing::warn!(region = %context.identity.region, %error, "a chunk of an object that was missing cannot be stored; trying again");

@@ -280,20 +280,20 @@ async fn fetch_from_others(
     id: ChunkId,
 ) -> Result<Bytes, RegionError> {
     for source in region.chunk_sources(partition, true) {
-        let bytes = match region.get_chunks(&source, &[id]).await {
+        let chunk = match region.get_chunks(&source, &[id]).await {
             Ok(chunks) => chunks.into_iter().next().flatten(),
             Err(error) => {
                 tracing::debug!(%partition, %error, "a node that was asked for a chunk has not given it");
                 None
             }
         };
-        let Some(bytes) = bytes else { continue };
+        let Some(chunk) = chunk else { continue };
         if region.context().groups.holds(partition)
-            && let Err(error) = region.keep_chunk(bytes.clone()).await
+            && let Err(error) = region.keep_chunk(chunk.clone()).await
         {
             tracing::debug!(%partition, %error, "a chunk that was read elsewhere cannot be kept");
         }
-        return Ok(bytes);
+        return Ok(chunk.bytes().clone());
     }
     Err(RegionError::unavailable(
         "the bytes of the object have not come to this region yet, and no node that can be reached has them: try again later, or ask the region in which it was written",

@@ -5,7 +5,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
-use futures_util::future::{BoxFuture, join_all};
+use futures_util::future::BoxFuture;
+use futures_util::stream::FuturesUnordered;
 use futures_util::{FutureExt as _, Stream, StreamExt as _, stream};
 use tokio::task::yield_now;
 use tokio::time::{Instant, timeout};
@@ -14,11 +15,13 @@ use crate::context::admissions::Admission;
 use crate::context::errors::{Committed, RegionError};
 use crate::context::pools::Queue;
 use crate::coordinator::ChunkSource;
-use crate::model::ids::{Key, Namespace, NodeId, PartitionId};
+use crate::model::chunk::{Chunk, ChunkScope};
+use crate::model::ids::{NodeId, PartitionId};
 use crate::model::limits;
 use crate::model::mutation::{self, Mutation};
 use crate::model::object::{ChunkId, ChunkRef, ManifestRef, ObjectBytes, ObjectVersion};
 use crate::objects::Objects;
+use crate::objects::reservation::{Destination, Reservation};
 use crate::ports::chunks::ChunkPin;
 use crate::wire::manifest;
 
@@ -32,6 +35,7 @@ pub(crate) struct Stored {
     pub(crate) size: u64,
     pub(crate) bytes: ObjectBytes,
     _pins: Vec<ChunkPin>,
+    _reservation: Option<Reservation>,
 }
 
 impl Stored {
@@ -40,6 +44,7 @@ impl Stored {
             size: bytes.len() as u64,
             bytes: ObjectBytes::Inline(bytes),
             _pins: Vec::new(),
+            _reservation: None,
         }
     }
 }
@@ -62,10 +67,13 @@ impl<E> From<RegionError> for StoreFailure<E> {
 
 impl Objects {
     /// Takes a body in. `seen` gets its bytes in order. Dropping the future leaves nothing but garbage.
+    ///
+    /// The quota is checked against `declared_size` before the body is read, and again whenever the
+    /// body outgrows what was admitted.
     pub(crate) async fn store<S, E>(
         &self,
-        bucket: &Namespace,
-        key: &Key,
+        to: &Destination<'_>,
+        declared_size: Option<u64>,
         mut body: S,
         mut seen: impl FnMut(&[u8]) + Send,
         admission: &Admission,
@@ -74,7 +82,12 @@ impl Objects {
         S: Stream<Item = Result<Bytes, E>> + Send + Unpin,
         E: Send,
     {
-        let (begun, mut upload) = (Instant::now(), Upload::new(self, bucket, key, admission));
+        let (begun, mut upload) = (Instant::now(), Upload::new(self, to, admission));
+        match declared_size.filter(|size| *size > limits::OBJECT_INLINE_BYTES_MAX as u64) {
+            Some(size) if size > limits::OBJECT_UPLOAD_BYTES_MAX => return Err(StoreFailure::TooLarge),
+            Some(size) => self.reserve(&mut upload.reservation, to, size, admission).await?,
+            None => {}
+        }
         let (mut buffer, mut size, mut place) = (BytesMut::new(), 0, None);
         while let Some(piece) = body.next().await {
             let mut piece = piece.map_err(StoreFailure::Body)?;
@@ -96,6 +109,7 @@ impl Objects {
                 if buffer.len() == limits::CHUNK_BYTES_MAX {
                     let next = BytesMut::with_capacity(limits::CHUNK_BYTES_MAX);
                     let full = std::mem::replace(&mut buffer, next);
+                    self.reserve(&mut upload.reservation, to, size, admission).await?;
                     upload.push(full.freeze()).await?;
                 } else if !piece.is_empty() {
                     yield_now().await;
@@ -106,6 +120,7 @@ impl Objects {
             return Ok(Stored::inline(buffer.freeze()));
         }
         if !buffer.is_empty() {
+            self.reserve(&mut upload.reservation, to, size, admission).await?;
             upload.push(buffer.freeze()).await?;
         }
         upload.settle().await?;
@@ -116,8 +131,7 @@ impl Objects {
     /// One object of the bytes of several parts, in order. They are read only where this region lacks them.
     pub(crate) async fn join(
         &self,
-        bucket: &Namespace,
-        key: &Key,
+        to: &Destination<'_>,
         parts: &[Arc<ObjectVersion>],
         admission: &Admission,
     ) -> Result<Stored, RegionError> {
@@ -130,7 +144,7 @@ impl Objects {
         if let Some(inline) = inline.filter(|_| size <= limits::OBJECT_INLINE_BYTES_MAX as u64) {
             return Ok(Stored::inline(inline.concat().into()));
         }
-        let (mut upload, mut needed) = (Upload::new(self, bucket, key, admission), Vec::new());
+        let (mut upload, mut needed) = (Upload::new(self, to, admission), Vec::new());
         for part in parts {
             match &part.bytes {
                 ObjectBytes::Inline(bytes) if bytes.is_empty() => {}
@@ -151,11 +165,97 @@ impl Objects {
                 }
             }
             if needed.len() >= limits::CHUNK_PAGE_MAX {
-                upload.bring(std::mem::take(&mut needed)).await?;
+                self.bring(
+                    upload.partition,
+                    &upload.holders,
+                    &std::mem::take(&mut needed),
+                    admission,
+                )
+                .await?;
             }
         }
-        upload.bring(needed).await?;
+        self.bring(upload.partition, &upload.holders, &needed, admission)
+            .await?;
         upload.finish(size).await
+    }
+
+    /// Returns all chunks of a version, including its manifests and the chunks they list.
+    pub(super) async fn all_chunks(
+        &self,
+        partition: PartitionId,
+        version: &ObjectVersion,
+    ) -> Result<Vec<ChunkId>, RegionError> {
+        let mut chunks = version.chunks();
+        if let ObjectBytes::Manifests(manifests) = &version.bytes {
+            for manifest in manifests {
+                let named = self.named_by(partition, manifest.id).await?;
+                chunks.extend(named.iter().map(|chunk| chunk.id));
+            }
+        }
+        Ok(chunks)
+    }
+
+    /// Ensures that a majority of the partition's nodes still has every chunk of a pinned version.
+    pub(super) async fn restore_majority(
+        &self,
+        partition: PartitionId,
+        version: &ObjectVersion,
+        admission: &Admission,
+    ) -> Result<(), RegionError> {
+        let holders = self.region.chunk_holders(partition);
+        if holders == [self.context().identity.node] {
+            return Ok(());
+        }
+        let chunks = self.all_chunks(partition, version).await?;
+        self.bring(partition, &holders, &chunks, admission).await
+    }
+
+    /// Copies each chunk to the holders unless a majority of them already has it.
+    async fn bring(
+        &self,
+        partition: PartitionId,
+        holders: &[NodeId],
+        needed: &[ChunkId],
+        admission: &Admission,
+    ) -> Result<(), RegionError> {
+        let sources: Vec<ChunkSource> = holders.iter().copied().map(ChunkSource::Node).collect();
+        let majority = holders.len() / 2 + 1;
+        for ids in needed.chunks(limits::CHUNK_PAGE_MAX) {
+            let queries = sources.iter().map(|source| self.region.which_chunks(source, ids));
+            let (mut queries, mut replicas) = (queries.collect::<FuturesUnordered<_>>(), vec![0; ids.len()]);
+            // Stops at a majority, so that one slow node does not delay the upload.
+            while replicas.iter().any(|count| *count < majority)
+                && let Some(response) = queries.next().await
+            {
+                for (count, has) in replicas.iter_mut().zip(response.unwrap_or_default()) {
+                    *count += usize::from(has);
+                }
+            }
+            drop(queries);
+            let missing = ids.iter().zip(replicas).filter(|(_, count)| *count < majority);
+            let copying: Vec<_> = missing
+                .map(|(id, _)| self.copy(partition, holders, *id, admission))
+                .collect();
+            let mut copying = stream::iter(copying).buffer_unordered(limits::UPLOAD_CHUNKS_MAX);
+            while let Some(copied) = copying.next().await {
+                copied?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Stores an existing chunk on the given nodes.
+    async fn copy(
+        &self,
+        partition: PartitionId,
+        holders: &[NodeId],
+        id: ChunkId,
+        admission: &Admission,
+    ) -> Result<(), RegionError> {
+        // Acquired before the read, so that waiting copies hold no memory.
+        let permit = admission.acquire(Queue::StoredChunks).await;
+        let chunk = Chunk::new(id.scope(), self.chunk(partition, id).await?);
+        self.region.store_chunk(holders, &chunk, permit).await.map(drop)
     }
 }
 
@@ -172,6 +272,8 @@ struct Upload<'a> {
     partition: PartitionId,
     /// The nodes that are to have them.
     holders: Vec<NodeId>,
+    scope: ChunkScope,
+    reservation: Reservation,
     named: Vec<Named>,
     pins: Vec<ChunkPin>,
     /// Chunks behind these that are not durable yet, each with its length.
@@ -179,13 +281,15 @@ struct Upload<'a> {
 }
 
 impl<'a> Upload<'a> {
-    fn new(objects: &'a Objects, bucket: &Namespace, key: &Key, admission: &'a Admission) -> Self {
-        let partition = objects.partition(bucket, key);
+    fn new(objects: &'a Objects, to: &Destination<'_>, admission: &'a Admission) -> Self {
+        let partition = objects.partition(to.bucket, to.key);
         Self {
             objects,
             admission,
             partition,
             holders: objects.region.chunk_holders(partition),
+            scope: objects.scope(to),
+            reservation: objects.reservation(to.bucket),
             named: Vec::new(),
             pins: Vec::new(),
             storing: VecDeque::new(),
@@ -208,7 +312,8 @@ impl<'a> Upload<'a> {
         }
         let len = u32::try_from(bytes.len()).expect("a chunk has a megabyte at most");
         let place = self.admission.acquire(Queue::StoredChunks).await;
-        let stored = self.objects.region.store_chunk(&self.holders, &bytes, place);
+        let chunk = self.pinned(bytes);
+        let stored = self.objects.region.store_chunk(&self.holders, &chunk, place);
         self.storing.push_back((len, stored.boxed()));
         Ok(())
     }
@@ -216,7 +321,8 @@ impl<'a> Upload<'a> {
     async fn settle_first(&mut self) -> Result<(), RegionError> {
         if let Some((len, stored)) = self.storing.pop_front() {
             let id = stored.await?;
-            self.name(Named::Chunk(ChunkRef { id, len }));
+            self.reservation.on_written(len.into());
+            self.named.push(Named::Chunk(ChunkRef { id, len }));
         }
         Ok(())
     }
@@ -235,10 +341,22 @@ impl<'a> Upload<'a> {
             Named::Chunk(chunk) => chunk.id,
             Named::Manifest(manifest) => manifest.id,
         };
+        self.pin(id);
+        self.named.push(named);
+    }
+
+    fn pin(&mut self, id: ChunkId) {
         if !mutation::is_on(Mutation::ForgetPins) {
             self.pins.push(self.objects.context().chunks.stored().pin(id));
         }
-        self.named.push(named);
+    }
+
+    /// Creates a chunk and pins it. The pin must exist before any node receives the chunk, because
+    /// that node's sweeps rely on it.
+    fn pinned(&mut self, bytes: Bytes) -> Chunk {
+        let chunk = Chunk::new(self.scope, bytes);
+        self.pin(chunk.id());
+        chunk
     }
 
     /// Other nodes keep for the grace time what no row refers to. Half of it is left for the row.
@@ -252,45 +370,6 @@ impl<'a> Upload<'a> {
                 .to_owned(),
             committed: Committed::No,
         })
-    }
-
-    /// Returns a future that stores an existing chunk on the nodes of this upload's partition.
-    fn copy(&self, id: ChunkId) -> impl Future<Output = Result<(), RegionError>> + use<'a> {
-        let (objects, admission) = (self.objects, self.admission);
-        let (partition, holders) = (self.partition, self.holders.clone());
-        async move {
-            // Acquired before the read, so that waiting copies hold no memory.
-            let permit = admission.acquire(Queue::StoredChunks).await;
-            let bytes = objects.chunk(partition, id).await?;
-            objects
-                .region
-                .store_chunk(&holders, &bytes, permit)
-                .await
-                .map(drop)
-        }
-    }
-
-    /// Has a majority of the nodes get the chunks that too few of them have: they were stored for another key or in another region.
-    async fn bring(&mut self, needed: Vec<ChunkId>) -> Result<(), RegionError> {
-        let (objects, holders) = (self.objects, &self.holders);
-        let sources: Vec<ChunkSource> = holders.iter().copied().map(ChunkSource::Node).collect();
-        for ids in needed.chunks(limits::CHUNK_PAGE_MAX) {
-            let asking = sources
-                .iter()
-                .map(|source| objects.region.which_chunks(source, ids));
-            let told = join_all(asking).await;
-            let is_lacking = |place: &usize| {
-                let has = told.iter().flatten().map(|has| has.get(*place) == Some(&true));
-                has.filter(|has| *has).count() < holders.len() / 2 + 1
-            };
-            let lacking = (0..ids.len()).filter(is_lacking).map(|place| ids[place]);
-            let copying: Vec<_> = lacking.map(|id| self.copy(id)).collect();
-            let mut copying = stream::iter(copying).buffer_unordered(limits::UPLOAD_CHUNKS_MAX);
-            while let Some(copied) = copying.next().await {
-                copied?;
-            }
-        }
-        Ok(())
     }
 
     /// What a row says of it. More chunks than it names are named by manifests.
@@ -308,6 +387,7 @@ impl<'a> Upload<'a> {
             size,
             bytes,
             _pins: self.pins,
+            _reservation: Some(self.reservation),
         })
     }
 
@@ -341,10 +421,9 @@ impl<'a> Upload<'a> {
             return Ok(None);
         }
         let place = self.admission.acquire(Queue::StoredChunks).await;
-        let bytes = manifest::encode(&chunks);
-        let stored = self.objects.region.store_chunk(&self.holders, &bytes, place);
+        let manifest = self.pinned(manifest::encode(&chunks));
+        let stored = self.objects.region.store_chunk(&self.holders, &manifest, place);
         let id = stored.await?;
-        self.pins.push(self.objects.context().chunks.stored().pin(id));
         let len = chunks.iter().map(|chunk| u64::from(chunk.len)).sum();
         Ok(Some(ManifestRef { id, len }))
     }

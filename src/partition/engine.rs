@@ -22,6 +22,7 @@ use crate::model::limits;
 use crate::model::mutation::{self, Mutation};
 use crate::model::partition::PartitionState;
 use crate::model::replication::inbox::{Inbox, Taken};
+use crate::model::usage::allowance;
 use crate::model::vector::Dot;
 use crate::partition::maintenance::{Maintenance, MaintenanceQueue, tell};
 use crate::partition::message::{Drained, PendingWrite, Receipts, WhenTaken};
@@ -30,7 +31,9 @@ use crate::partition::replication::{Readiness, Replication};
 use crate::ports::clock::Clock as _;
 use crate::ports::store::{Durability, StoreError, WriteSet};
 use crate::raft::{Agreed, Group};
-use crate::storage::partition::{BuiltEntry, EntryBuilder, EntryError, SnapshotError, StoredRows};
+use crate::storage::partition::{
+    BuiltEntry, EntryBuilder, EntryError, SnapshotError, StoredRows, outcome_bytes,
+};
 use crate::wire::group::Proposal;
 use crate::wire::messages::RewindReason;
 
@@ -119,7 +122,9 @@ fn answer(writes: Vec<PendingWrite>, results: Vec<Result<WriteResult, NotDecided
     for (write, result) in writes.into_iter().zip(results) {
         let result = result.map_err(|refusal| match &refusal {
             NotDecided::Reused(_) => RegionError::Conflict(refusal.to_string()),
-            NotDecided::Full(_) => RegionError::unavailable(refusal.to_string()),
+            NotDecided::Full(_) | NotDecided::OverAllowance(_) => {
+                RegionError::unavailable(refusal.to_string())
+            }
             NotDecided::UsedUp(_) => RegionError::QuotaUsedUp(refusal.to_string()),
         });
         // An error means that nobody waits any more.
@@ -312,6 +317,7 @@ impl PartitionEngine {
             return Ok(());
         }
         self.refuse_growth(builder, &waiting.writes);
+        self.limit_outcomes(builder, &waiting.writes)?;
         self.context.partitions.begin_stamping(self.partition);
         let transactions = waiting.writes.iter().map(|write| &write.transaction);
         let changes_max: usize = transactions
@@ -331,6 +337,35 @@ impl PartitionEngine {
                 builder.refuse_growth(write.namespace.clone(), used_up);
             }
         }
+    }
+
+    /// Rejects new idempotency keys of namespaces whose records on this node fill their allowance.
+    fn limit_outcomes(
+        &self,
+        builder: &mut EntryBuilder<'_>,
+        writes: &[PendingWrite],
+    ) -> Result<(), EntryError> {
+        let keyed = writes
+            .iter()
+            .filter_map(|write| write.transaction.idempotency.as_ref());
+        let namespaces: BTreeSet<_> = keyed.map(|keyed| &keyed.scope.namespace).collect();
+        let (store, partitions) = (self.context.store.as_ref(), self.context.identity.partitions);
+        for namespace in namespaces {
+            for (holder, quota_bytes) in self.context.namespaces.byte_quotas(namespace) {
+                let bytes_max = allowance(quota_bytes);
+                // A partition may always use its even share, which saves reading the other tallies.
+                if outcome_bytes(store, self.partition, &holder)? < bytes_max / u64::from(partitions.get()) {
+                    continue;
+                }
+                let tallies = partitions
+                    .ids()
+                    .map(|partition| outcome_bytes(store, partition, &holder));
+                if tallies.sum::<Result<u64, _>>()? >= bytes_max {
+                    builder.reject_outcomes(namespace.clone(), bytes_max);
+                }
+            }
+        }
+        Ok(())
     }
 
     /// Has the region agree on an entry, and writes it then.

@@ -13,6 +13,7 @@ use async_trait::async_trait;
 use bytes::Bytes;
 use parking_lot::Mutex;
 
+use crate::model::chunk::{Chunk, ChunkOwner};
 use crate::model::object::ChunkId;
 use crate::ports::store::StoreError;
 
@@ -56,7 +57,7 @@ pub trait ChunkStore: Send + Sync + 'static {
     ///
     /// # Errors
     /// [`ChunkError::Store`].
-    async fn put(&self, bytes: Bytes) -> Result<ChunkId, ChunkError>;
+    async fn put(&self, chunk: Chunk) -> Result<ChunkId, ChunkError>;
 
     /// The bytes of a chunk, verified.
     ///
@@ -72,6 +73,17 @@ pub trait ChunkStore: Send + Sync + 'static {
 
     /// Keeps a chunk from being removed as long as the pin lives. It need not be there yet.
     fn pin(&self, id: ChunkId) -> ChunkPin;
+
+    /// Returns whether at least one pin on the chunk exists.
+    fn is_pinned(&self, id: &ChunkId) -> bool;
+
+    /// Returns the total size of an owner's chunks, referenced or not. Each chunk counts as its
+    /// length plus [`CHUNK_OVERHEAD_BYTES`](crate::model::limits::CHUNK_OVERHEAD_BYTES). Costs one
+    /// point read.
+    ///
+    /// # Errors
+    /// [`ChunkError::Store`].
+    fn owner_bytes(&self, owner: ChunkOwner) -> Result<u64, ChunkError>;
 
     /// The next chunks behind `after`, in the order of their ids.
     ///
@@ -144,6 +156,12 @@ impl ChunkPins {
             pins: Arc::clone(self),
             id,
         }
+    }
+
+    /// Returns whether at least one pin on the chunk exists.
+    #[must_use]
+    pub fn is_pinned(&self, id: &ChunkId) -> bool {
+        self.0.lock().pinned.contains_key(id)
     }
 
     /// Begins to remove those that are not pinned, and gives them back. [`Self::end_removal`] must follow.

@@ -154,10 +154,15 @@ impl WriteSet {
     /// half of it); else what filled the disk could never be removed.
     #[must_use]
     pub fn is_trim(&self) -> bool {
-        let is_of_chunks =
-            |operation: &Operation| matches!(operation.family, Family::Chunks | Family::References);
+        // A set that touches nothing but the conflict log only deletes from it.
+        let is_cleanup = |operation: &Operation| {
+            matches!(
+                operation.family,
+                Family::Chunks | Family::References | Family::Losers
+            )
+        };
         self.size_bytes() <= limits::TRIM_BYTES_MAX
-            && (self.removes_range() || (!self.is_empty() && self.operations.iter().all(is_of_chunks)))
+            && (self.removes_range() || (!self.is_empty() && self.operations.iter().all(is_cleanup)))
     }
 
     /// How many quarters of the disk reserve it may use; most sets none. What is urgent leaves the second one to what gives space back.

@@ -14,10 +14,12 @@ use super::machine::{StateMachine, meta_of, stored_applied};
 use super::network::{CommittedTold, RaftPeers};
 use super::ports::{AllowedVote, GroupMachine, GroupNetwork, NoAnswer, NotApplied, VotePolicy};
 use super::sending::Sending;
+use super::sizes::EntrySizes;
 use super::types::{EncodedProposal, GroupTypes, LogId, Vote, epoch_of};
 use crate::model::agreement::{MemberId, NodeRole};
 use crate::model::hlc::Hlc;
 use crate::model::ids::PartitionId;
+use crate::model::limits;
 use crate::model::raft::{RaftIndex, RaftNodeId};
 use crate::ports::blocking::BlockingWork;
 use crate::ports::entropy::Entropy;
@@ -103,6 +105,7 @@ pub struct Group {
     policy: Arc<dyn VotePolicy>,
     machine: Arc<dyn GroupMachine>,
     told: Arc<CommittedTold>,
+    sizes: EntrySizes,
     /// The last entry of copies that this node has given up: others may have counted on it.
     had: Option<LogId>,
 }
@@ -167,7 +170,7 @@ impl Group {
         let vote = log.read_vote().await.map_err(|error| failed(&error))?;
         parts.policy.begins(partition, vote.as_ref().and_then(epoch_of));
         let told = Arc::new(CommittedTold::default());
-        let peers = parts.peers(&told, &log);
+        let (peers, sizes) = (parts.peers(&told, &log), log.sizes.clone());
         let machine = StateMachine::new(partition, parts.store, Arc::clone(&parts.machine), applied);
         let raft = Raft::new(
             RaftNodeId::from(parts.own),
@@ -185,6 +188,7 @@ impl Group {
             policy: parts.policy,
             machine: parts.machine,
             told,
+            sizes,
             had: dropped.and_then(|dropped| dropped.last).map(LogId::from),
         })
     }
@@ -285,6 +289,29 @@ impl Group {
     /// Lets the log go up to what is applied here, however little is left: it holds the rows of another region, which are many. Who lacks
     /// them is sent the whole partition.
     pub async fn cut_log(&self) {
+        self.cut_log_through(u64::MAX).await;
+    }
+
+    /// Returns the last index to purge if the log has outgrown the partition. A log is useful only
+    /// while replaying it is cheaper than sending a snapshot.
+    #[must_use]
+    pub fn oversized_through(&self, partition_bytes: impl FnOnce() -> u64) -> Option<u64> {
+        self.sizes.last_over(limits::RAFT_LOG_BYTES_MIN)?;
+        let bytes_max = partition_bytes().clamp(limits::RAFT_LOG_BYTES_MIN, limits::RAFT_LOG_BYTES_MAX);
+        self.sizes.last_over(bytes_max)?;
+        // Truncating to half of the limit keeps truncations infrequent.
+        let wanted = self.sizes.last_over(bytes_max / 2)?;
+        let replication = self.raft.data_metrics().borrow().replication.clone();
+        let matched = replication.unwrap_or_default().into_values();
+        let slowest = matched.map(|last| last.map_or(0, |id| id.index)).min();
+        let forced = self
+            .sizes
+            .last_over(bytes_max.max(limits::RAFT_LAGGING_BYTES_MAX));
+        Some(wanted.min(slowest.unwrap_or(wanted)).max(forced.unwrap_or(0)))
+    }
+
+    /// Purges the log up to and including `index`, but no entry that is not applied yet.
+    pub async fn cut_log_through(&self, index: u64) {
         let Some(applied) = self.raft.data_metrics().borrow().last_applied else {
             return;
         };
@@ -297,7 +324,7 @@ impl Group {
             .wait(Some(marked))
             .metrics(is_marked, "the log may be cut")
             .await;
-        let _ = self.raft.trigger().purge_log(applied.index).await;
+        let _ = self.raft.trigger().purge_log(applied.index.min(index)).await;
     }
 
     /// Stands for election. Must have been allowed by [`VotePolicy::may_vote`]; when this fails, [`VotePolicy::voted`] must hear of

@@ -29,6 +29,7 @@ use tokio::sync::oneshot;
 
 use super::ports::VotePolicy;
 use super::recent::RecentEntries;
+use super::sizes::EntrySizes;
 use super::types::{Entry, GroupTypes, LogId, StorageError, StorageIoError, Vote, epoch_of};
 use crate::model::agreement::{Epoch, MemberId, NodeRole};
 use crate::model::hlc::Hlc;
@@ -192,6 +193,7 @@ pub struct GroupLog {
     policy: Option<(MemberId, Arc<dyn VotePolicy>)>,
     /// Whom the last vote was for.
     candidate: Option<Epoch>,
+    pub(super) sizes: EntrySizes,
 }
 
 impl GroupLog {
@@ -215,6 +217,7 @@ impl GroupLog {
             committer,
             policy: None,
             candidate: None,
+            sizes: EntrySizes::default(),
         }
     }
 
@@ -369,7 +372,9 @@ impl RaftLogStorage<GroupTypes> for GroupLog {
                 partition: self.reader.partition,
                 index: entry.id.index,
             };
-            set.put(Family::Raft, &key.encode(), &encode_entry(&entry));
+            let encoded = encode_entry(&entry);
+            self.sizes.append(key.index.0, encoded.len() as u64);
+            set.put(Family::Raft, &key.encode(), &encoded);
         }
         let (done, written) = oneshot::channel();
         let told = Box::new(move |result: Result<(), StoreError>| {
@@ -403,6 +408,7 @@ impl RaftLogStorage<GroupTypes> for GroupLog {
             return Ok(());
         }
         self.reader.recent.purge(upto.index);
+        self.sizes.purge(upto.index);
         // From the last mark on: RocksDB would keep each pair of ranges that overlap.
         let first = purged.map_or(0, |purged| purged.index + 1);
         let range = RaftEntryKey::range(self.reader.partition, RaftIndex(first), RaftIndex(upto.index + 1));

@@ -12,6 +12,7 @@ mod network;
 mod ports;
 mod recent;
 mod sending;
+mod sizes;
 mod status;
 mod stored;
 mod types;

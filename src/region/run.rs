@@ -33,6 +33,8 @@ const STEP_ROUNDS: u64 = 3;
 const TELL_ROUNDS: u64 = 10;
 /// Every so many rounds leaders are asked how far entries are agreed on of which nothing was heard for as long.
 const ASK_ROUNDS: u64 = 10;
+/// Rounds between two checks of the log sizes: one second.
+const TRUNCATE_ROUNDS: u64 = 10;
 /// Every so many rounds this node asks whether it is still a member: five seconds.
 const MEMBERSHIP_ROUNDS: u64 = 50;
 
@@ -110,6 +112,9 @@ async fn tend(raft: Arc<MultiRaft>) {
                 tokio::spawn(async move { group.cut_log().await });
             }
         }
+        if rounds.is_multiple_of(TRUNCATE_ROUNDS) {
+            truncate_large_logs(&raft);
+        }
         if rounds.is_multiple_of(TELL_ROUNDS) {
             for group in raft.to_tell_again() {
                 group.tell_again().await;
@@ -131,6 +136,17 @@ async fn tend(raft: Arc<MultiRaft>) {
         for group in raft.tend() {
             // It waits for the disk.
             tokio::spawn(stand(Arc::clone(&raft), group));
+        }
+    }
+}
+
+/// Starts truncating the Raft logs that have outgrown their partitions.
+fn truncate_large_logs(raft: &MultiRaft) {
+    let partitions = raft.context.partitions.ids();
+    for group in partitions.filter_map(|partition| raft.group(partition)) {
+        let partition_bytes = || raft.context.usage.footprint(group.partition());
+        if let Some(index) = group.oversized_through(partition_bytes) {
+            tokio::spawn(async move { group.cut_log_through(index).await });
         }
     }
 }

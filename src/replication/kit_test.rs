@@ -13,6 +13,7 @@ use tokio::sync::{Notify, Semaphore, mpsc};
 use crate::config::ReplicationOptions;
 use crate::context::access::{AccessCatalog, AccessRules};
 use crate::context::admissions::Admissions;
+use crate::context::chunk_sweeps::ChunkSweeps;
 use crate::context::counts::ConflictCounts;
 use crate::context::failures::Failures;
 use crate::context::group_table::{GroupTable, GroupView};
@@ -265,6 +266,7 @@ impl TestNode {
             scrub: parking_lot::Mutex::default(),
             scrub_wanted: Notify::new(),
             acknowledged: Notify::new(),
+            sweeps: ChunkSweeps::default(),
             new_references: ReferenceQueue::default(),
             missing_chunks: parking_lot::Mutex::default(),
             ended: Default::default(),

@@ -15,8 +15,9 @@ use crate::model::mutation::{self, Mutation};
 use crate::ports::store::{Durability, Family, Store, StoreError, WriteSet};
 
 /// The format of data folders that this version writes, and the only one that it reads. In format 1 the configurations of
-/// namespaces lay in all partitions; in format 2 rows did not say of which type they are.
-pub const FORMAT_VERSION: u32 = 3;
+/// namespaces lay in all partitions; in format 2 rows did not say of which type they are. In format
+/// 3, chunk addresses had no scope.
+pub const FORMAT_VERSION: u32 = 4;
 
 /// The key of the identity in family `meta`. Keys of others start with another byte.
 pub const IDENTITY_KEY: &[u8] = b"\x01identity";

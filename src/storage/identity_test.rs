@@ -3,7 +3,7 @@
 use super::*;
 use crate::storage::MemoryStore;
 
-const GOLDEN: &str = r#"{"format_version":3,"cluster":"atoll","region":"us-east","node":"us-east-1","partitions":64,"incarnation":1800000000}"#;
+const GOLDEN: &str = r#"{"format_version":4,"cluster":"atoll","region":"us-east","node":"us-east-1","partitions":64,"incarnation":1800000000}"#;
 
 fn expected() -> ExpectedIdentity {
     ExpectedIdentity {
@@ -68,9 +68,9 @@ fn a_folder_of_somebody_else_or_of_another_version_is_refused_in_words() {
         ("us-east\"", "eu-west\"", "belongs to region eu-west"),
         ("us-east-1", "us-east-2", "belongs to node us-east-2"),
         (":64", ":128", "has 128 partitions"),
-        (":3", ":2", "start with empty data folders"),
+        (":4", ":3", "start with empty data folders"),
         // Whatever else it says.
-        (":3,", ":7,\"later\":{},", "reads formats up to 3"),
+        (":4,", ":7,\"later\":{},", "reads formats up to 4"),
         ("atoll", "UPPER", "restore the folder from a backup"),
         (GOLDEN, "{}", "cannot be read"),
         (GOLDEN, "\u{fffd}", "cannot be read"),

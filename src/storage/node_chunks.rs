@@ -10,9 +10,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use bytes::Bytes;
 use tokio::sync::{RwLock, oneshot};
 
+use crate::model::chunk::{Chunk, ChunkOwner};
 use crate::model::hlc::WallTime;
 use crate::model::ids::PartitionId;
 use crate::model::object::ChunkId;
@@ -108,11 +108,11 @@ impl NodeChunks {
     ///
     /// # Errors
     /// [`ChunkError::Store`].
-    pub async fn put(&self, bytes: Bytes) -> Result<(ChunkId, Vec<ChunkId>), ChunkError> {
-        let Some(named) = manifest::decode(&bytes) else {
-            return Ok((self.chunks.put(bytes).await?, Vec::new()));
+    pub async fn put(&self, chunk: Chunk) -> Result<(ChunkId, Vec<ChunkId>), ChunkError> {
+        let Some(named) = manifest::decode(chunk.bytes()) else {
+            return Ok((self.chunks.put(chunk).await?, Vec::new()));
         };
-        let id = ChunkId::of(&bytes);
+        let id = chunk.id();
         let named: Vec<ChunkId> = named.iter().map(|chunk| chunk.id).collect();
         let not_removed = self.manifests.read().await;
         let mut references = WriteSet::new();
@@ -122,7 +122,7 @@ impl NodeChunks {
         }
         // Synced: after a crash the manifest is there.
         self.write(references, Durability::Synced).await?;
-        let put = self.chunks.put(bytes).await;
+        let put = self.chunks.put(chunk).await;
         drop(not_removed);
         if put.is_err() {
             // Its references would keep what it names. What cannot be removed now is found by the next search.
@@ -161,6 +161,23 @@ impl NodeChunks {
             Ok(lacking)
         };
         Ok(self.look(look).await?)
+    }
+
+    /// Returns those of the chunks that a row on this node needs, directly or through a manifest.
+    ///
+    /// # Errors
+    /// [`ChunkError::Store`].
+    pub async fn referenced(&self, chunks: Vec<ChunkId>) -> Result<Vec<ChunkId>, ChunkError> {
+        let check = move |store: &dyn Store| {
+            let mut referenced = Vec::new();
+            for chunk in chunks {
+                if Known::read(store, &chunk)?.has_owner {
+                    referenced.push(chunk);
+                }
+            }
+            Ok(referenced)
+        };
+        Ok(self.look(check).await?)
     }
 
     /// Looks at the next references behind a chunk, and gives those chunks that are not here. References of manifests that are gone, as a crash
@@ -240,7 +257,31 @@ impl NodeChunks {
         grace: Duration,
         now: WallTime,
     ) -> Result<(Vec<Garbage>, Option<ChunkId>), ChunkError> {
-        let ChunkPage { ids, next } = self.chunks.list(after).await?;
+        self.garbage_in(self.chunks.list(after).await?, grace, now).await
+    }
+
+    /// Like [`Self::garbage_after`], but skips the chunks of other owners.
+    ///
+    /// # Errors
+    /// [`ChunkError::Store`].
+    pub async fn garbage_of_owner(
+        &self,
+        after: Option<ChunkId>,
+        owner: ChunkOwner,
+        grace: Duration,
+        now: WallTime,
+    ) -> Result<(Vec<Garbage>, Option<ChunkId>), ChunkError> {
+        let mut page = self.chunks.list(after).await?;
+        page.ids.retain(|id| id.owner() == owner);
+        self.garbage_in(page, grace, now).await
+    }
+
+    async fn garbage_in(
+        &self,
+        ChunkPage { ids, next }: ChunkPage,
+        grace: Duration,
+        now: WallTime,
+    ) -> Result<(Vec<Garbage>, Option<ChunkId>), ChunkError> {
         let look = move |store: &dyn Store| Looked::at(store, ids, grace, now);
         let Looked { changes, garbage } = self.look(look).await?;
         self.change(changes).await?;

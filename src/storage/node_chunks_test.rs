@@ -5,6 +5,8 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use futures_util::future::join_all;
 
+use bytes::Bytes;
+
 use super::*;
 use crate::model::ids::Key;
 use crate::model::object::{ChunkRef, null_version};
@@ -61,13 +63,13 @@ impl Lab {
     }
 
     async fn put(&self, bytes: &[u8]) -> ChunkId {
-        let put = self.chunks.put(Bytes::copy_from_slice(bytes)).await;
+        let put = self.chunks.put(Bytes::copy_from_slice(bytes).into()).await;
         put.unwrap().0
     }
 
     /// Stores a manifest that names these chunks.
     async fn put_manifest(&self, chunks: &[ChunkId]) -> ChunkId {
-        let (id, named) = self.chunks.put(manifest_of(chunks)).await.unwrap();
+        let (id, named) = self.chunks.put(manifest_of(chunks).into()).await.unwrap();
         assert_eq!(named, chunks);
         id
     }
@@ -219,7 +221,7 @@ async fn a_manifest_that_is_refused_keeps_nothing() {
     let lab = Lab::new();
     let chunk = lab.put(b"a").await;
     lab.memory.set_full(true);
-    assert!(lab.chunks.put(manifest_of(&[chunk])).await.is_err());
+    assert!(lab.chunks.put(manifest_of(&[chunk]).into()).await.is_err());
     assert_eq!(lab.references(), 0);
     lab.memory.set_full(false);
     lab.put_manifest(&[chunk]).await;
@@ -238,10 +240,10 @@ async fn a_manifest_that_is_there_though_its_write_has_failed_has_its_references
     let rows = Arc::<MemoryStore>::clone(&lab.store);
     let chunks = NodeChunks::new(Arc::new(files), rows, committer, BlockingWork::AtOnce);
     // It begins a file.
-    let (chunk, _) = chunks.put(Bytes::from_static(b"a")).await.unwrap();
+    let (chunk, _) = chunks.put(Bytes::from_static(b"a").into()).await.unwrap();
     let manifest = manifest_of(&[chunk]);
     let id = ChunkId::of(&manifest);
-    assert!(chunks.put(manifest).await.is_err());
+    assert!(chunks.put(manifest.into()).await.is_err());
     assert_eq!(chunks.stored().has(&[id]).await, Ok(vec![true]));
     assert_eq!(lab.references(), 2);
 }

@@ -12,6 +12,7 @@ use crate::wire::codec::{self, DecodeError};
 const SEGMENT_FORMAT: u8 = 1;
 const PLACE_FORMAT: u8 = 1;
 const USE_FORMAT: u8 = 1;
+const OWNER_FORMAT: u8 = 1;
 const CHECK_BYTES: usize = 8;
 
 /// Names a segment file. They are counted up, and none is used again while anything knows of it.
@@ -58,16 +59,16 @@ pub struct RecordHeader {
 
 impl RecordHeader {
     /// Its length.
-    pub const BYTES: usize = CHECK_BYTES + 32 + 8 + 4 + 1;
+    pub const BYTES: usize = CHECK_BYTES + ChunkId::BYTES + 8 + 4 + 1;
 
     /// The bytes.
     #[must_use]
     pub fn encode(&self) -> [u8; Self::BYTES] {
         let mut bytes = [0; Self::BYTES];
-        bytes[8..40].copy_from_slice(self.id.as_bytes());
-        bytes[40..48].copy_from_slice(&self.put_at.as_micros().to_le_bytes());
-        bytes[48..52].copy_from_slice(&self.len.unwrap_or(0).to_le_bytes());
-        bytes[52] = u8::from(self.len.is_some());
+        bytes[8..56].copy_from_slice(&self.id.to_bytes());
+        bytes[56..64].copy_from_slice(&self.put_at.as_micros().to_le_bytes());
+        bytes[64..68].copy_from_slice(&self.len.unwrap_or(0).to_le_bytes());
+        bytes[68] = u8::from(self.len.is_some());
         let check = checksum(&bytes[CHECK_BYTES..]);
         bytes[..CHECK_BYTES].copy_from_slice(&check);
         bytes
@@ -81,14 +82,14 @@ impl RecordHeader {
         if bytes[..CHECK_BYTES] != checksum(&bytes[CHECK_BYTES..]) {
             return Err(DecodeError::new("the header of a chunk", "its checksum is wrong"));
         }
-        let mut id = [0; 32];
-        id.copy_from_slice(&bytes[8..40]);
-        let put_at = u64::from_le_bytes(bytes[40..48].try_into().expect("it has eight bytes"));
-        let len = u32::from_le_bytes(bytes[48..52].try_into().expect("it has four bytes"));
+        let mut id = [0; ChunkId::BYTES];
+        id.copy_from_slice(&bytes[8..56]);
+        let put_at = u64::from_le_bytes(bytes[56..64].try_into().expect("it has eight bytes"));
+        let len = u32::from_le_bytes(bytes[64..68].try_into().expect("it has four bytes"));
         Ok(Self {
             id: ChunkId::from_bytes(id),
             put_at: WallTime::from_micros(put_at),
-            len: (bytes[52] != 0).then_some(len),
+            len: (bytes[68] != 0).then_some(len),
         })
     }
 
@@ -171,6 +172,20 @@ impl SegmentUse {
     }
 }
 
+/// Encodes the number of bytes charged to a chunk owner.
+#[must_use]
+pub fn encode_owner_bytes(bytes: u64) -> Vec<u8> {
+    codec::encode_versioned(OWNER_FORMAT, &bytes)
+}
+
+/// Decodes the result of [`encode_owner_bytes`].
+///
+/// # Errors
+/// [`DecodeError`].
+pub fn decode_owner_bytes(bytes: &[u8]) -> Result<u64, DecodeError> {
+    codec::decode_versioned("the size of an owner's chunks", OWNER_FORMAT, bytes)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -178,7 +193,7 @@ mod tests {
 
     fn headers() -> [RecordHeader; 2] {
         [Some(0x0102), None].map(|len| RecordHeader {
-            id: ChunkId::from_bytes([7; 32]),
+            id: ChunkId::from_bytes([7; ChunkId::BYTES]),
             put_at: WallTime::from_micros(300),
             len,
         })
@@ -210,7 +225,7 @@ mod tests {
         assert_eq!(SegmentHeader::decode(segment.encode()), Ok(segment));
         let newer = SegmentHeader::decode([2, 0, 0, 0, 0]).unwrap_err();
         assert!(newer.to_string().contains("format 2 is unknown"), "{newer}");
-        let id = "07".repeat(32);
+        let id = "07".repeat(ChunkId::BYTES);
         for (header, rest) in headers().into_iter().zip(["0201000001", "0000000000"]) {
             let bytes = header.encode();
             assert_eq!(hex::encode(&bytes[8..]), format!("{id}2c01000000000000{rest}"));

@@ -10,7 +10,7 @@ use crate::model::object::{ChunkId, ChunkRef};
 /// What a manifest begins with. The last byte is its format.
 const MARK: [u8; 16] = *b"\0atoll-manifest\x01";
 /// The hash of a chunk, and its length.
-const ENTRY_BYTES: usize = 32 + 4;
+const ENTRY_BYTES: usize = ChunkId::BYTES + 4;
 
 /// Whether bytes begin as a manifest does. Without the first of them they do not.
 #[must_use]
@@ -24,7 +24,7 @@ pub fn encode(chunks: &[ChunkRef]) -> Bytes {
     let mut bytes = Vec::with_capacity(MARK.len() + chunks.len() * ENTRY_BYTES);
     bytes.extend_from_slice(&MARK);
     for chunk in chunks {
-        bytes.extend_from_slice(chunk.id.as_bytes());
+        bytes.extend_from_slice(&chunk.id.to_bytes());
         bytes.extend_from_slice(&chunk.len.to_be_bytes());
     }
     bytes.into()
@@ -38,7 +38,7 @@ pub fn decode(bytes: &[u8]) -> Option<Vec<ChunkRef>> {
         return None;
     }
     let chunk = |entry: &[u8; ENTRY_BYTES]| {
-        let (id, len) = entry.split_first_chunk::<32>()?;
+        let (id, len) = entry.split_first_chunk::<{ ChunkId::BYTES }>()?;
         let len = u32::from_be_bytes(len.try_into().ok()?);
         let id = ChunkId::from_bytes(*id);
         Some(ChunkRef { id, len })
@@ -52,7 +52,7 @@ mod tests {
 
     fn chunks(count: usize) -> Vec<ChunkRef> {
         let chunk = ChunkRef {
-            id: ChunkId::from_bytes([7; 32]),
+            id: ChunkId::from_bytes([7; ChunkId::BYTES]),
             len: 258,
         };
         vec![chunk; count]
@@ -61,7 +61,7 @@ mod tests {
     #[test]
     fn golden_bytes_of_a_manifest() {
         let bytes = encode(&chunks(1));
-        let expected = [&b"\0atoll-manifest\x01"[..], &[7; 32], &[0, 0, 1, 2]].concat();
+        let expected = [&b"\0atoll-manifest\x01"[..], &[7; ChunkId::BYTES], &[0, 0, 1, 2]].concat();
         assert_eq!(bytes, expected);
         assert_eq!(decode(&bytes), Some(chunks(1)));
     }

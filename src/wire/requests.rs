@@ -9,6 +9,7 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 use crate::model::change::Content;
+use crate::model::chunk::ChunkScope;
 use crate::model::ids::Namespace;
 use crate::model::limits;
 use crate::model::namespace::NamespaceChange;
@@ -46,9 +47,11 @@ pub enum ChunkRequest {
     /// Which of these have you?
     Has(Vec<ChunkId>),
     /// Store this one. Only nodes of one region ask that of each other.
-    Put(Bytes),
+    Put(ChunkScope, Bytes),
     /// Which of these do your rows need that you have not got?
     Lacks(Vec<ChunkId>),
+    /// Returns those of the chunks that a row, a reader or an unfinished write on the node needs.
+    InUse(Vec<ChunkId>),
 }
 
 impl PeerRequest {
@@ -96,12 +99,15 @@ fn check_request(request: &Request) -> Result<(), DecodeError> {
 
 fn check_chunks(request: &ChunkRequest) -> Result<(), DecodeError> {
     match request {
-        ChunkRequest::Get(chunks) | ChunkRequest::Has(chunks) | ChunkRequest::Lacks(chunks)
+        ChunkRequest::Get(chunks)
+        | ChunkRequest::Has(chunks)
+        | ChunkRequest::Lacks(chunks)
+        | ChunkRequest::InUse(chunks)
             if chunks.len() > limits::CHUNK_PAGE_MAX =>
         {
             refused(format!("it names {} chunks", chunks.len()))
         }
-        ChunkRequest::Put(bytes) if bytes.len() > limits::CHUNK_BYTES_MAX => {
+        ChunkRequest::Put(_, bytes) if bytes.len() > limits::CHUNK_BYTES_MAX => {
             refused(format!("it has a chunk of {} bytes", bytes.len()))
         }
         _ => Ok(()),

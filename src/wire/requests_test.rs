@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use super::*;
 use crate::model::bucket::{Listed, ObjectListing, ObjectPlace, ObjectQuery};
+use crate::model::chunk::ChunkScope;
 use crate::model::hlc::{Hlc, WallTime};
 use crate::model::idempotency::{Fingerprint, Idempotency, IdempotencyKey, IdempotencyScope};
 use crate::model::ids::{Key, SubKey};
@@ -343,7 +344,7 @@ fn the_largest_batch_fits_into_a_request_between_nodes() {
 fn chunks_are_asked_for_in_pages_and_put_one_by_one() {
     let decoded = |request| PeerRequest::decode(&PeerRequest::Chunks(request).encode());
     let ids = |count| vec![ChunkId::of(b"x"); count];
-    let put = |len: usize| ChunkRequest::Put(vec![7; len].into());
+    let put = |len: usize| ChunkRequest::Put(ChunkScope::default(), vec![7; len].into());
     for good in [
         ChunkRequest::Get(ids(limits::CHUNK_PAGE_MAX)),
         ChunkRequest::Has(ids(limits::CHUNK_PAGE_MAX)),

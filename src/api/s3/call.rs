@@ -28,7 +28,7 @@ use crate::context::admissions::Admission;
 use crate::context::errors::RegionError;
 use crate::context::policies::PolicyBudget;
 use crate::context::views::{Answer, ObjectView};
-use crate::model::bucket::{Bucket, ObjectQuery};
+use crate::model::bucket::{Bucket, ObjectQuery, Versioning};
 use crate::model::hlc::WallTime;
 use crate::model::ids::{Key, Namespace, RegionId, SubKey};
 use crate::model::object::parse_version_id;
@@ -38,6 +38,7 @@ use crate::model::request::{
 };
 use crate::model::session::SessionToken;
 use crate::model::trace::TraceContext;
+use crate::objects::{Destination, UploadKind};
 
 /// What is known once the request was let through.
 pub(super) struct Asked {
@@ -137,6 +138,17 @@ impl Call {
     pub(super) fn asked(&self) -> &Asked {
         let asked = self.asked.get();
         asked.expect("the library checks access before it calls an operation")
+    }
+
+    /// Returns the destination for the bytes of a new object version.
+    pub(super) fn destination<'a>(&self, bucket: &'a OpenBucket, key: &'a Key) -> Destination<'a> {
+        let keeps_versions = bucket.settings.versioning == Versioning::Enabled;
+        Destination {
+            bucket: &bucket.name,
+            key,
+            writer: self.asked().caller.grant.tenant,
+            kind: UploadKind::Object { keeps_versions },
+        }
     }
 
     /// The bucket that somebody means by a name: `own`, if there is one. Else that of whoever has it, where names are given once in the whole

@@ -256,13 +256,17 @@ fn supported(name: &str) -> Result<Algorithm, S3Error> {
 /// Rejects content whose length differs from `x-amz-decoded-content-length` or, without that
 /// header, from `length`.
 pub(super) fn check_length(headers: &HeaderMap, length: Option<i64>, received: u64) -> Result<(), S3Error> {
-    let decoded = header_text(headers, "x-amz-decoded-content-length");
-    let length = decoded.and_then(|length| length.parse().ok()).or(length);
-    if length.is_some_and(|length| u64::try_from(length) != Ok(received)) {
+    if declared_length(headers, length).is_some_and(|length| u64::try_from(length) != Ok(received)) {
         let detail = "you did not provide the number of bytes specified by the Content-Length HTTP header";
         return Err(error(S3ErrorCode::IncompleteBody, detail));
     }
     Ok(())
+}
+
+/// Returns the length of the payload without any `aws-chunked` framing, if the client declared it.
+pub(super) fn declared_length(headers: &HeaderMap, length: Option<i64>) -> Option<i64> {
+    let decoded = header_text(headers, "x-amz-decoded-content-length");
+    decoded.and_then(|length| length.parse().ok()).or(length)
 }
 
 /// The text of a checksum, which has the right length.

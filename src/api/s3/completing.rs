@@ -187,7 +187,7 @@ pub(super) async fn complete(
     let joined = call
         .api
         .objects
-        .join(&bucket.name, &key, &chosen, &call.asked().admission)
+        .join(&call.destination(&bucket, &key), &chosen, &call.asked().admission)
         .await;
     let stored = joined.map_err(of_region)?;
     version.bytes = stored.bytes.clone();
@@ -354,7 +354,7 @@ async fn repeated(
     let parts = [Arc::clone(&current.version)];
     let (objects, timeout) = (&call.api.objects, call.api.settings.write_timeout);
     let joined = objects
-        .join(&bucket.name, key, &parts, &call.asked().admission)
+        .join(&call.destination(bucket, key), &parts, &call.asked().admission)
         .await;
     joined.map_err(of_region)?;
     // It removes nothing, and waits for other regions as the write did that has.

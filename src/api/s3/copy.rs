@@ -27,7 +27,7 @@ use crate::model::hlc::WallTime;
 use crate::model::ids::Key;
 use crate::model::limits;
 use crate::model::object::{ObjectBytes, ObjectVersion};
-use crate::objects::{StoreFailure, Stored};
+use crate::objects::{Destination, StoreFailure, Stored};
 use crate::ports::clock::Clock as _;
 
 /// What is copied.
@@ -98,11 +98,11 @@ pub(super) async fn source(call: &Call) -> Result<Source, S3Error> {
 pub(super) async fn store_range(
     call: &Call,
     source: &Source,
-    (bucket, key): (&OpenBucket, &Key),
+    to: &Destination<'_>,
     range: Range<u64>,
     seen: impl FnMut(&[u8]) + Send,
 ) -> Result<Stored, S3Error> {
-    let objects = &call.api.objects;
+    let (objects, size) = (&call.api.objects, range.end - range.start);
     let bytes = objects.open(
         &source.bucket.name,
         &source.key,
@@ -111,7 +111,7 @@ pub(super) async fn store_range(
         &call.asked().admission,
     );
     let bytes = bytes.await.map_err(of_region)?;
-    let storing = objects.store(&bucket.name, key, bytes, seen, &call.asked().admission);
+    let storing = objects.store(to, Some(size), bytes, seen, &call.asked().admission);
     storing.await.map_err(|failed| match failed {
         StoreFailure::Body(failed) | StoreFailure::Region(failed) => of_region(failed),
         StoreFailure::TooLarge => error(
@@ -241,13 +241,10 @@ async fn store(
         true => wanted.or(known).or(Some(Algorithm::Crc64Nvme)),
         false => wanted.filter(|wanted| Some(*wanted) != known),
     };
+    let to = call.destination(bucket, key);
     if wanted.is_none() && source.is_at(bucket, key) {
         let parts = [Arc::clone(&source.view.version)];
-        let joined = call
-            .api
-            .objects
-            .join(&bucket.name, key, &parts, &call.asked().admission)
-            .await;
+        let joined = call.api.objects.join(&to, &parts, &call.asked().admission).await;
         return joined.map_err(of_region);
     }
     if copy.size > limits::OBJECT_UPLOAD_BYTES_MAX {
@@ -260,7 +257,7 @@ async fn store(
             sums.update(bytes);
         }
     };
-    let stored = store_range(call, source, (bucket, key), 0..copy.size, add_up).await?;
+    let stored = store_range(call, source, &to, 0..copy.size, add_up).await?;
     if let Some(algorithm) = wanted {
         let mut summed = sums.finish();
         (copy.etag, copy.checksums) = (summed.etag(), summed.kept(algorithm));

@@ -62,6 +62,8 @@ mod objects_test;
 #[cfg(test)]
 mod policy_context_test;
 #[cfg(test)]
+mod quota_test;
+#[cfg(test)]
 mod sharing_test;
 #[cfg(test)]
 mod signatures_test;

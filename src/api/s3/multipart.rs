@@ -30,7 +30,7 @@ use crate::model::limits;
 use crate::model::object::{CANNED_ACL, ObjectVersion, UPLOAD, upload_part};
 use crate::model::record::Version;
 use crate::model::request::{Operation, Precondition};
-use crate::objects::Stored;
+use crate::objects::{Destination, Stored, UploadKind};
 use crate::ports::clock::Clock as _;
 
 /// Parts that are removed with one write, so that an object fits beside them.
@@ -163,6 +163,8 @@ struct Taking {
     key: Key,
     row: SubKey,
     algorithm: Algorithm,
+    /// Size of the part that already has this number, or zero.
+    replaced_bytes: u64,
 }
 
 impl Taking {
@@ -176,7 +178,8 @@ impl Taking {
                 error(S3ErrorCode::InvalidArgument, detail)
             })?;
         let (bucket, key) = (bucket_of(call, id).await?, key(name)?);
-        let ((_, begun), _) = open(call, &bucket, &key, id, (0, 1, 0)).await?;
+        let ((_, begun), next) = open(call, &bucket, &key, id, (number - 1, 1, 0)).await?;
+        let replaced = next.parts.first().filter(|part| part.number == number);
         call.check_upload(&bucket, &key, &begun)?;
         let algorithm = checksums::stored(&begun.checksums).map(|(algorithm, ..)| algorithm);
         Ok(Self {
@@ -184,7 +187,16 @@ impl Taking {
             key,
             row: row(id, number)?,
             algorithm: algorithm.unwrap_or(Algorithm::Crc64Nvme),
+            replaced_bytes: replaced.map_or(0, |replaced| replaced.part.size),
         })
+    }
+
+    fn destination(&self, call: &Call) -> Destination<'_> {
+        let replaced_bytes = self.replaced_bytes;
+        Destination {
+            kind: UploadKind::Part { replaced_bytes },
+            ..call.destination(&self.bucket, &self.key)
+        }
     }
 
     /// Records a part and returns its entity tag and checksums. If the client `supplied` a checksum
@@ -223,8 +235,7 @@ pub(super) async fn upload(
     let input = &request.input;
     let taking = Taking::begin(call, &input.key, &input.upload_id, input.part_number).await?;
     let upload = Upload {
-        bucket: &taking.bucket.name,
-        key: &taking.key,
+        to: taking.destination(call),
         length: input.content_length,
         algorithm: Some(taking.algorithm),
     };
@@ -268,8 +279,8 @@ pub(super) async fn upload_copy(
         },
     };
     let mut sums = Sums::new([taking.algorithm]);
-    let place = (&taking.bucket, &taking.key);
-    let stored = copy::store_range(call, &source, place, range, |bytes: &[u8]| sums.update(bytes)).await?;
+    let to = taking.destination(call);
+    let stored = copy::store_range(call, &source, &to, range, |bytes: &[u8]| sums.update(bytes)).await?;
     let (etag, sums) = taking.take(call, stored, sums.finish(), None).await?;
     let sums = checksums::shown(&sums);
     Ok(S3Response::new(UploadPartCopyOutput {

@@ -11,7 +11,9 @@ use s3s::dto::{
 use s3s::{S3Error, S3ErrorCode, S3Request, S3Response, S3Result, TrailingHeaders};
 
 use crate::api::s3::call::{Call, OpenBucket, key, precondition_failed, version_id};
-use crate::api::s3::checksums::{Algorithm, Expected, Summed, Sums, add_headers, check_length};
+use crate::api::s3::checksums::{
+    Algorithm, Expected, Summed, Sums, add_headers, check_length, declared_length,
+};
 use crate::api::s3::conditions::{Conditions, DeleteConditions};
 use crate::api::s3::errors::{error, of_region, payload_hash_mismatch};
 use crate::api::s3::headers::{kept_headers, kept_metadata, parse_date};
@@ -19,20 +21,19 @@ use crate::api::s3::permissions::Attempt;
 use crate::api::s3::{acl, copy, forms, lifecycle, reading, tags};
 use crate::model::bucket::Versioning;
 use crate::model::hlc::WallTime;
-use crate::model::ids::{Key, Namespace, SubKey};
+use crate::model::ids::{Key, SubKey};
 use crate::model::limits;
 use crate::model::object::{self, NULL_VERSION, ObjectVersion, null_version};
 use crate::model::request::{Operation, Precondition, WriteEffect};
 use crate::model::session::SessionToken;
-use crate::objects::{StoreFailure, Stored};
+use crate::objects::{Destination, StoreFailure, Stored};
 
 /// Header that makes a delete conditional on the exact modification time.
 const MODIFIED_HEADER: &str = "x-amz-if-match-last-modified-time";
 
 /// Where the bytes of an object go.
 pub(super) struct Upload<'a> {
-    pub(super) bucket: &'a Namespace,
-    pub(super) key: &'a Key,
+    pub(super) to: Destination<'a>,
     /// Of the body as it will be stored; none where nobody knows.
     pub(super) length: Option<i64>,
     /// What the sums are made by, besides what the client has chosen.
@@ -60,10 +61,11 @@ pub(super) async fn store<T>(
         .unwrap_or(Algorithm::Crc64Nvme);
     let mut sums = Sums::new(expected.algorithms().chain([chosen]));
     let body = body.unwrap_or_else(|| StreamingBlob::from(s3s::Body::empty()));
+    let length = declared_length(&request.headers, upload.length);
     let admission = &call.asked().admission;
     let storing = call.api.objects.store(
-        upload.bucket,
-        upload.key,
+        &upload.to,
+        length.and_then(|length| u64::try_from(length).ok()),
         body,
         |bytes: &[u8]| sums.update(bytes),
         admission,
@@ -183,8 +185,7 @@ pub(super) async fn put(
     let headers = kept_headers(&request.headers).into_iter().chain(list).collect();
     let metadata = kept_metadata(input.metadata.clone())?;
     let upload = Upload {
-        bucket: &bucket.name,
-        key: &key,
+        to: call.destination(&bucket, &key),
         length: input.content_length,
         algorithm: None,
     };

@@ -139,6 +139,7 @@ pub(crate) struct NamespaceUse {
     pub(crate) namespace: String,
     pub(crate) used_records: u64,
     pub(crate) used_bytes: u64,
+    pub(crate) overhead_bytes: Option<u64>,
     pub(crate) quota_records: Option<u64>,
     pub(crate) quota_bytes: Option<u64>,
 }

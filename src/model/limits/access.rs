@@ -18,6 +18,10 @@ pub const TENANT_SETTINGS_BYTES_MAX: usize = 64 * 1024 * 1024;
 pub const SETTINGS_BYTES: usize = 512;
 /// Namespaces of a tenant that hold data. Each node counts what is in them, in each partition: 6 MB for 64 partitions.
 pub const TENANT_NAMESPACES_MAX: usize = 1_000;
+/// Namespaces of a tenant that hold any rows, including those with nothing but tombstones. Each
+/// node keeps their usage in memory. The number is close to how many namespaces a tenant may
+/// configure.
+pub const TENANT_USAGE_ENTRIES_MAX: usize = 100_000;
 /// Characters that policies compare for one request, which takes a tenth of a second at most: a batch of 1000 records with 300 names. Patterns can be
 /// made that take a thousand times as long, and nobody else is served by a thread that compares them.
 pub const POLICY_STEPS_MAX: u32 = 10_000_000;

@@ -170,6 +170,15 @@ pub const RAFT_READ_BYTES_MAX: usize = BATCH_BYTES_MAX;
 /// Entries of a group that stay in its log after they were applied, and as many again before it is cut: who lacks more is sent the
 /// whole partition.
 pub const RAFT_ENTRIES_KEPT: u64 = 512;
+/// A group's log is also truncated when it is larger than its partition, but not below this size.
+/// It holds twice [`RAFT_ENTRIES_KEPT`] entries of small writes.
+pub const RAFT_LOG_BYTES_MIN: u64 = 1024 * 1024;
+/// Size at which a group's log is truncated however large its partition is: 4 GiB for 64
+/// partitions.
+pub const RAFT_LOG_BYTES_MAX: u64 = 64 * 1024 * 1024;
+/// Bytes that a leader keeps in any case for a lagging follower, so that a follower that is a few
+/// large entries behind does not need a snapshot.
+pub const RAFT_LAGGING_BYTES_MAX: u64 = 8 * 1024 * 1024;
 /// The last entries of a group that stay in memory, so that sending and applying them reads nothing from the store: followers
 /// are a few behind at most, unless they have failed.
 pub const RAFT_RECENT_ENTRIES_MAX: usize = 32;

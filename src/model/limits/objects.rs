@@ -5,13 +5,13 @@ use crate::model::limits::{ANSWER_BYTES_MAX, CHUNK_BYTES_MAX, VALUE_BYTES_MAX};
 /// Bytes of an object that stand in its row. Below it a chunk of its own costs more than it saves, above it rows get so large that reading
 /// others beside them does.
 pub const OBJECT_INLINE_BYTES_MAX: usize = 16 * 1024;
-/// Chunks that a row names itself: 16 MiB, and 600 bytes.
+/// Chunks that a row names itself: 16 MiB, and 900 bytes.
 pub const OBJECT_CHUNKS_MAX: usize = 16;
-/// Chunks that one manifest names: 16 GiB, and some 600 KB, which fit into a chunk.
+/// Chunks that one manifest names: 16 GiB, and some 850 KB, which fit into a chunk.
 pub const MANIFEST_CHUNKS_MAX: usize = 16 * 1024;
 /// Parts of an upload, as S3 has it.
 pub const UPLOAD_PARTS_MAX: usize = 10_000;
-/// Manifests that a row names: one for each part of an upload, in 400 KB.
+/// Manifests that a row names: one for each part of an upload, in 600 KB.
 pub const OBJECT_MANIFESTS_MAX: usize = UPLOAD_PARTS_MAX;
 /// Headers, metadata and tags of an object. S3 allows 8 KB of headers, metadata among them, and ten tags of 384 characters.
 pub const OBJECT_TEXT_BYTES_MAX: usize = 32 * 1024;

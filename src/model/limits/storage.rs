@@ -120,3 +120,22 @@ pub const LOG_LINES_WAITING_MAX: usize = 8192;
 pub const STORE_LOG_FILE_BYTES_MAX: usize = 16 * 1024 * 1024;
 /// See [`STORE_LOG_FILE_BYTES_MAX`].
 pub const STORE_LOG_FILES_MAX: usize = 4;
+
+/// Bytes charged to the owner of a chunk in addition to its length, for the record header and the
+/// index entries. Without this charge, tiny chunks would be almost free.
+pub const CHUNK_OVERHEAD_BYTES: u64 = 256;
+/// Bytes charged for each version in a row in addition to its key and value: the dot, the timestamp
+/// and the fixed parts of the storage key.
+pub const ROW_OVERHEAD_BYTES: u64 = 64;
+/// Added to a byte quota to get its [allowance](crate::model::usage::allowance), so that even a
+/// tiny quota leaves room for some thousand tombstones or idempotency records.
+pub const ALLOWANCE_BYTES_MIN: u64 = 1024 * 1024;
+/// Bytes by which one upload may take a namespace over its quota, the same as for one register
+/// write.
+pub const UPLOAD_OVERSHOOT_BYTES_MAX: u64 = VALUE_BYTES_MAX as u64;
+/// Added to every chunk budget, so that even a tiny quota has room for an overshooting upload.
+pub const CHUNK_HEADROOM_BYTES: u64 = 4 * 1024 * 1024;
+/// Upper bound of the extra room for unreferenced chunks. Early collection frees this room about
+/// once every two seconds, so an owner with a quota of 10 MiB can overwrite roughly 20 MiB per
+/// second.
+pub const CHUNK_SLACK_BYTES_MAX: u64 = 32 * 1024 * 1024;

@@ -9,6 +9,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::model::change::Stamped;
 use crate::model::hlc::{Hlc, WallTime};
+use crate::model::limits;
 use crate::model::mutation::{self, Mutation};
 use crate::model::record::Version;
 use crate::model::rows::{Delta, JoinedVectors, Loser, LossReason, LostValue, Row, RowRules};
@@ -27,6 +28,11 @@ pub trait FieldValue: Clone + PartialEq {
 
     /// How many bytes clients have put into it; none where not even its name counts. See [`Row::size_bytes`].
     fn counted_bytes(&self) -> Option<u64>;
+
+    /// Returns the bytes that the value stores besides [`Self::counted_bytes`].
+    fn overhead_bytes(&self) -> u64 {
+        limits::ROW_OVERHEAD_BYTES
+    }
 
     /// See [`Row::entity_tag`].
     fn entity_tag(row: &FieldRow<Self>) -> Option<String> {
@@ -215,6 +221,13 @@ impl<V: FieldValue> RowRules for FieldRow<V> {
         let sizes = versions.filter_map(|version| version.value.counted_bytes());
         // An object of another region may claim any size.
         sizes.reduce(u64::saturating_add)
+    }
+
+    fn overhead_bytes(&self) -> u64 {
+        self.versions
+            .iter()
+            .map(|version| version.value.overhead_bytes())
+            .sum()
     }
 
     fn values(&self) -> Vec<(Version, Option<LostValue>)> {

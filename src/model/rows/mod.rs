@@ -31,6 +31,7 @@ use serde::{Deserialize, Serialize};
 use crate::model::change::Stamped;
 use crate::model::hlc::WallTime;
 use crate::model::ids::ReplicaId;
+use crate::model::limits;
 use crate::model::object::{ObjectValue, ObjectVersion};
 use crate::model::record::{RowId, Version};
 use crate::model::request::{WriteEffect, WriteRefusal, WriteRequest};
@@ -177,6 +178,11 @@ pub(crate) trait RowRules {
     /// How many bytes clients have put into it; none where it only remembers what was deleted.
     fn size_bytes(&self) -> Option<u64>;
 
+    /// Returns the bytes that the row stores besides its key and [`Self::size_bytes`].
+    fn overhead_bytes(&self) -> u64 {
+        limits::ROW_OVERHEAD_BYTES
+    }
+
     /// The values that it has, with their versions, lowest first.
     fn values(&self) -> Vec<(Version, Option<LostValue>)> {
         Vec::new()
@@ -271,11 +277,22 @@ impl Row {
     /// remembers what was deleted.
     #[must_use]
     pub fn size_bytes(&self, id: &RowId) -> u64 {
-        let part = id.sub_key.as_ref().map_or(0, |part| part.as_str().len());
-        let names = id.record.key.as_str().len() + part;
         let size = self.rules().size_bytes();
-        size.map_or(0, |size| size.saturating_add(names as u64))
+        size.map_or(0, |size| size.saturating_add(name_bytes(id)))
     }
+
+    /// Returns [`Self::size_bytes`] plus the row's overhead. A tombstone has a footprint too, but
+    /// never a larger one than the value it replaces, so a quota never prevents a delete.
+    #[must_use]
+    pub fn footprint_bytes(&self, id: &RowId) -> u64 {
+        let size = self.rules().size_bytes().unwrap_or(0);
+        size.saturating_add(name_bytes(id) + self.rules().overhead_bytes())
+    }
+}
+
+fn name_bytes(id: &RowId) -> u64 {
+    let part = id.sub_key.as_ref().map_or(0, |part| part.as_str().len());
+    (id.record.key.as_str().len() + part) as u64
 }
 
 /// A change does not fit the row it is meant for. Only a peer that breaks the protocol, or corruption, causes it.

@@ -4,7 +4,7 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use crate::model::object::{ChunkId, ObjectValue, ObjectVersion};
+use crate::model::object::{ChunkId, ObjectBytes, ObjectValue, ObjectVersion};
 use crate::model::rows::{Delta, FieldRow, FieldValue, LostValue, Row};
 
 impl FieldValue for ObjectValue {
@@ -27,9 +27,14 @@ impl FieldValue for ObjectValue {
         LostValue::Object(self.clone())
     }
 
-    /// Tags count for nothing, whether they come with a version or later.
+    /// Tags count as overhead, whether they come with a version or later.
     fn counted_bytes(&self) -> Option<u64> {
         self.version()?.counted_bytes()
+    }
+
+    fn overhead_bytes(&self) -> u64 {
+        self.version()
+            .map_or_else(|| self.size_bytes() as u64, FieldValue::overhead_bytes)
     }
 
     /// That of the version: a delete marker counts as absent.
@@ -62,6 +67,15 @@ impl FieldValue for Arc<ObjectVersion> {
     /// All bytes of the object, wherever they are. Who deletes gets room, so a delete marker takes none.
     fn counted_bytes(&self) -> Option<u64> {
         (!self.is_delete_marker).then_some(self.size)
+    }
+
+    /// Excludes the entity tag, which changes when an upload is marked for completion.
+    fn overhead_bytes(&self) -> u64 {
+        let inline = match &self.bytes {
+            ObjectBytes::Inline(bytes) => bytes.len(),
+            ObjectBytes::Chunks(_) | ObjectBytes::Manifests(_) => 0,
+        };
+        (self.size_bytes() - inline - self.etag.len()) as u64
     }
 
     fn entity_tag(row: &FieldRow<Self>) -> Option<String> {

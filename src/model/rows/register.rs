@@ -218,6 +218,14 @@ impl RowRules for RegisterRow {
         sizes.reduce(|all, size| all + size)
     }
 
+    /// Ordinary content types are part of the fixed charge, so changing one does not count as
+    /// growth.
+    fn overhead_bytes(&self) -> u64 {
+        let contents = self.versions.iter().map(|version| version.content.as_ref());
+        let types = contents.map(|content| content.map_or(0, |content| content.content_type.len() as u64));
+        types.map(|len| len.max(limits::ROW_OVERHEAD_BYTES)).sum()
+    }
+
     fn values(&self) -> Vec<(Version, Option<LostValue>)> {
         let payload = |version: &RegisterVersion| Some(version.content.as_ref()?.payload.clone().into());
         let versions = self.versions.iter();

@@ -103,7 +103,7 @@ async fn segment_files_are_a_chunk_store() {
 async fn reads_that_nobody_polls_keep_no_place_from_others() {
     let lab = FileLab::new();
     let (chunks, bytes) = (lab.chunks(), bytes_of(1, 100));
-    let id = chunks.put(bytes.clone()).await.unwrap();
+    let id = chunks.put(bytes.clone().into()).await.unwrap();
     let mut resting: Vec<_> = (0..limits::CHUNK_READS_MAX).map(|_| chunks.get(id)).collect();
     for read in &mut resting {
         let _ = read.now_or_never();
@@ -119,7 +119,7 @@ async fn a_file_that_ends_anywhere_has_all_chunks_before_that() {
     let all = [0, 1, 2].map(|number| bytes_of(number, 20));
     let mut ends = Vec::new();
     for bytes in &all {
-        let id = chunks.put(bytes.clone()).await.unwrap();
+        let id = chunks.put(bytes.clone().into()).await.unwrap();
         ends.push((id, place(&store, &id).offset as usize + RecordHeader::BYTES + 20));
     }
     drop(chunks);
@@ -135,7 +135,7 @@ async fn a_file_that_ends_anywhere_has_all_chunks_before_that() {
         let ids: Vec<ChunkId> = ends.iter().map(|(id, _)| *id).collect();
         assert_eq!(chunks.has(&ids).await.unwrap(), expected, "{len} bytes");
         // What comes next takes the place of what was cut off.
-        let next = chunks.put(bytes_of(3, 30)).await.unwrap();
+        let next = chunks.put(bytes_of(3, 30).into()).await.unwrap();
         drop(chunks);
         store.crash(0);
         let chunks = open(data.path(), &store);
@@ -151,7 +151,7 @@ async fn live(chunks: &FileChunks, expected: &mut BTreeMap<ChunkId, Bytes>) -> R
     for round in 0..2 {
         let all: Vec<Bytes> = (0..8).map(|number| bytes_of(round * 4 + number, 3000)).collect();
         for bytes in &all {
-            expected.insert(chunks.put(bytes.clone()).await?, bytes.clone());
+            expected.insert(chunks.put(bytes.clone().into()).await?, bytes.clone());
         }
         let removed = all.iter().step_by(2).map(|bytes| ChunkId::of(bytes));
         let removed: Vec<ChunkId> = removed.collect();
@@ -199,7 +199,7 @@ async fn room_of_removed_chunks_is_given_back_and_the_others_are_moved() {
     let all: Vec<Bytes> = (0..60).map(|number| bytes_of(number, 1000)).collect();
     let mut ids = Vec::new();
     for bytes in &all {
-        ids.push(chunks.put(bytes.clone()).await.unwrap());
+        ids.push(chunks.put(bytes.clone().into()).await.unwrap());
     }
     let before = chunks.usage();
     assert_eq!(chunks.compact().await.unwrap(), 0, "everything is in use");
@@ -233,9 +233,9 @@ async fn room_of_removed_chunks_is_given_back_and_the_others_are_moved() {
 async fn the_newest_segment_gives_back_room_too_where_that_is_worth_it() {
     let mut lab = FileLab::new();
     let (chunks, kept) = (lab.chunks(), bytes_of(0, 10));
-    let id = chunks.put(kept.clone()).await.unwrap();
+    let id = chunks.put(kept.clone().into()).await.unwrap();
     for (len, is_freed) in [(200, false), (5000, true)] {
-        let removed = chunks.put(bytes_of(1, len)).await.unwrap();
+        let removed = chunks.put(bytes_of(1, len).into()).await.unwrap();
         chunks.remove(&[removed], Duration::ZERO, unused()).await.unwrap();
         assert_eq!(chunks.compact().await.unwrap() > 0, is_freed);
     }
@@ -252,7 +252,7 @@ async fn segments_with_lost_chunks_keep_no_others_from_giving_back_room() {
     let mut ids = Vec::new();
     // Four fill a segment.
     for number in 0..4 * (u32::try_from(lost).unwrap() + 3) {
-        ids.push(chunks.put(bytes_of(number, 3000)).await.unwrap());
+        ids.push(chunks.put(bytes_of(number, 3000).into()).await.unwrap());
     }
     let kept: Vec<ChunkId> = ids.iter().copied().step_by(4).collect();
     ids.retain(|id| !kept.contains(id));
@@ -266,7 +266,7 @@ async fn segments_with_lost_chunks_keep_no_others_from_giving_back_room() {
 async fn a_segment_that_is_missing_is_told_and_its_chunks_can_be_put_again() {
     let mut lab = FileLab::new();
     let bytes = bytes_of(1, 100);
-    let id = lab.chunks().put(bytes.clone()).await.unwrap();
+    let id = lab.chunks().put(bytes.clone().into()).await.unwrap();
     fs::remove_file(file_of(lab.data.path(), SegmentNumber(1))).unwrap();
     for _ in 0..2 {
         let error = lab.chunks().get(id).await.unwrap_err();
@@ -281,14 +281,14 @@ async fn a_segment_that_is_missing_is_told_and_its_chunks_can_be_put_again() {
         lab.reopen();
     }
     assert!(lab.chunks().get(id).await.is_err());
-    lab.chunks().put(bytes.clone()).await.unwrap();
+    lab.chunks().put(bytes.clone().into()).await.unwrap();
     assert_eq!(lab.chunks().get(id).await.unwrap(), Some(bytes));
 }
 
 #[tokio::test]
 async fn what_is_damaged_or_counted_wrong_is_named() {
     let lab = FileLab::new();
-    let id = lab.chunks().put(bytes_of(1, 100)).await.unwrap();
+    let id = lab.chunks().put(bytes_of(1, 100).into()).await.unwrap();
     lab.damage(&id);
     let mut set = WriteSet::new();
     set.delete(Family::Chunks, &keys::segment(SegmentNumber(1)));
@@ -311,13 +311,13 @@ async fn a_full_disk_refuses_new_chunks_and_lets_others_be_removed_and_moved() {
     let chunks = FileChunks::open_with(data.path(), shared, clock, SEGMENT_BYTES).unwrap();
     let (mut kept, mut removed) = (Vec::new(), Vec::new());
     for number in 0..30 {
-        let id = chunks.put(bytes_of(number, 1000)).await.unwrap();
+        let id = chunks.put(bytes_of(number, 1000).into()).await.unwrap();
         let ids = if number % 5 == 0 { &mut kept } else { &mut removed };
         ids.push(id);
     }
     let free_bytes = store.engine_stats().unwrap().free_bytes;
     store.set_disk_reserve_bytes(free_bytes + free_bytes / 2);
-    let refused = chunks.put(bytes_of(30, 1000)).await.unwrap_err();
+    let refused = chunks.put(bytes_of(30, 1000).into()).await.unwrap_err();
     assert!(
         matches!(refused, ChunkError::Store(StoreError::DiskFull { .. })),
         "{refused}"
@@ -329,7 +329,7 @@ async fn a_full_disk_refuses_new_chunks_and_lets_others_be_removed_and_moved() {
     assert!(chunks.compact().await.unwrap() > 20_000);
     assert_eq!(chunks.has(&kept).await.unwrap(), [true; 6]);
     store.set_disk_reserve_bytes(0);
-    chunks.put(bytes_of(30, 1000)).await.unwrap();
+    chunks.put(bytes_of(30, 1000).into()).await.unwrap();
 }
 
 #[tokio::test]
@@ -345,7 +345,7 @@ async fn a_disk_that_ends_in_the_middle_of_a_chunk_keeps_all_before_it_and_goes_
     let mut stored = Vec::new();
     let error = loop {
         let number = u32::try_from(stored.len()).unwrap();
-        match chunks.put(bytes_of(number, 300_000)).await {
+        match chunks.put(bytes_of(number, 300_000).into()).await {
             Ok(id) => stored.push(id),
             Err(error) => break error,
         }
@@ -356,7 +356,7 @@ async fn a_disk_that_ends_in_the_middle_of_a_chunk_keeps_all_before_it_and_goes_
     );
     assert!(stored.len() > 5, "{}", stored.len());
     fs::remove_file(&ballast).unwrap();
-    stored.push(chunks.put(bytes_of(1000, 300_000)).await.unwrap());
+    stored.push(chunks.put(bytes_of(1000, 300_000).into()).await.unwrap());
     drop(chunks);
     store.crash(0);
     let chunks = open(&data, &store);

@@ -78,7 +78,7 @@ async fn what_was_put_is_got(lab: &mut dyn Lab) {
     let ids: Vec<ChunkId> = all.iter().map(|bytes| ChunkId::of(bytes)).collect();
     let chunks = lab.chunks();
     assert_eq!(chunks.has(&ids).await.unwrap(), [false; 6]);
-    for put in join_all(all.iter().map(|bytes| chunks.put(bytes.clone()))).await {
+    for put in join_all(all.iter().map(|bytes| chunks.put(bytes.clone().into()))).await {
         assert!(ids.contains(&put.unwrap()));
     }
     drop(chunks);
@@ -101,9 +101,9 @@ async fn what_was_put_is_got(lab: &mut dyn Lab) {
 async fn a_chunk_that_is_put_again_is_there_once_and_counts_as_put_now(lab: &mut dyn Lab) {
     const HOUR: Duration = Duration::from_secs(3600);
     let chunks = lab.chunks();
-    let id = chunks.put(Bytes::from_static(b"a")).await.unwrap();
+    let id = chunks.put(Bytes::from_static(b"a").into()).await.unwrap();
     lab.clock().pass(HOUR);
-    let puts = (0..5).map(|_| chunks.put(Bytes::from_static(b"a")));
+    let puts = (0..5).map(|_| chunks.put(Bytes::from_static(b"a").into()));
     for put in join_all(puts).await {
         assert_eq!(put.unwrap(), id);
     }
@@ -122,7 +122,7 @@ async fn only_what_nobody_needs_is_removed(lab: &mut dyn Lab) {
     let chunks = lab.chunks();
     let mut ids = Vec::new();
     for bytes in [b"a", b"b", b"c"] {
-        ids.push(chunks.put(Bytes::from_static(bytes)).await.unwrap());
+        ids.push(chunks.put(Bytes::from_static(bytes).into()).await.unwrap());
     }
     let (pinned, used, free) = (ids[0], ids[1], ids[2]);
     let is_used: IsUsed = Arc::new(move |id| Ok(*id == used));
@@ -143,7 +143,7 @@ async fn only_what_nobody_needs_is_removed(lab: &mut dyn Lab) {
     assert_eq!(chunks.remove(&ids, Duration::ZERO, is_used).await.unwrap(), 1);
     chunks.compact().await.unwrap();
     assert_eq!(chunks.has(&ids).await.unwrap(), [false, true, false]);
-    assert_eq!(chunks.put(Bytes::from_static(b"c")).await.unwrap(), free);
+    assert_eq!(chunks.put(Bytes::from_static(b"c").into()).await.unwrap(), free);
     drop(chunks);
     lab.reopen();
     let chunks = lab.chunks();
@@ -154,7 +154,7 @@ async fn only_what_nobody_needs_is_removed(lab: &mut dyn Lab) {
 async fn pages_go_over_all_chunks(lab: &mut dyn Lab) {
     let chunks = lab.chunks();
     let count = u32::try_from(limits::CHUNK_PAGE_MAX).unwrap() + 100;
-    let puts = (0..count).map(|number| chunks.put(bytes_of(number, 10)));
+    let puts = (0..count).map(|number| chunks.put(bytes_of(number, 10).into()));
     let ids: BTreeSet<ChunkId> = join_all(puts).await.into_iter().map(Result::unwrap).collect();
     let (mut listed, mut after) = (Vec::new(), None);
     loop {
@@ -183,8 +183,8 @@ async fn damage_is_found_and_repaired_by_another_put(lab: &mut dyn Lab) {
     let chunks = lab.chunks();
     let (good, bad) = (bytes_of(1, 1000), bytes_of(2, 1000));
     let ids = [
-        chunks.put(good.clone()).await.unwrap(),
-        chunks.put(bad.clone()).await.unwrap(),
+        chunks.put(good.clone().into()).await.unwrap(),
+        chunks.put(bad.clone().into()).await.unwrap(),
     ];
     for is_read in [true, false] {
         lab.damage(&ids[1]);
@@ -198,7 +198,7 @@ async fn damage_is_found_and_repaired_by_another_put(lab: &mut dyn Lab) {
             assert_eq!(chunks.verify_some(None, u64::MAX).await.unwrap().ids, [ids[1]]);
         }
         assert_eq!(chunks.has(&ids).await.unwrap(), [true, false]);
-        chunks.put(bad.clone()).await.unwrap();
+        chunks.put(bad.clone().into()).await.unwrap();
         assert_eq!(chunks.has(&ids).await.unwrap(), [true, true]);
         assert_eq!(chunks.get(ids[1]).await.unwrap().as_ref(), Some(&bad));
         assert_eq!(chunks.get(ids[0]).await.unwrap().as_ref(), Some(&good));
@@ -230,7 +230,7 @@ impl Race {
             let pin = self.chunks.pin(id);
             // Who finds it there may rely on that.
             if round % 3 == 0 || self.chunks.has(&[id]).await.unwrap() == [false] {
-                assert_eq!(self.chunks.put(bytes.clone()).await.unwrap(), id);
+                assert_eq!(self.chunks.put(bytes.clone().into()).await.unwrap(), id);
             }
             *self.references.lock().entry(id).or_default() += 1;
             drop(pin);

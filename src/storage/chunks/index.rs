@@ -12,10 +12,13 @@ use std::sync::Arc;
 use bytes::Bytes;
 use parking_lot::Mutex;
 
+use crate::model::chunk::ChunkOwner;
 use crate::model::limits;
 use crate::model::object::ChunkId;
 use crate::ports::store::{Durability, Family, Store, StoreError, WriteSet};
-use crate::wire::chunks::{ChunkPlace, RecordHeader, SegmentNumber, SegmentUse};
+use crate::wire::chunks::{
+    ChunkPlace, RecordHeader, SegmentNumber, SegmentUse, decode_owner_bytes, encode_owner_bytes,
+};
 use crate::wire::codec::DecodeError;
 use crate::wire::keys::chunks as keys;
 use crate::wire::keys::row::KeyRange;
@@ -84,6 +87,12 @@ impl Index {
             .transpose()
     }
 
+    /// Returns the total size of an owner's chunks.
+    pub(super) fn owner_bytes(&self, owner: ChunkOwner) -> Result<u64, StoreError> {
+        let value = self.store.get(Family::Chunks, &keys::owner(owner))?;
+        value.map_or(Ok(0), |value| self.decoded(decode_owner_bytes(&value)))
+    }
+
     /// The next chunks behind `after`: [`limits::CHUNK_PAGE_MAX`] of them, or all that are left.
     pub(super) fn page(&self, after: Option<&ChunkId>) -> Result<Vec<(ChunkId, ChunkPlace)>, StoreError> {
         let entries = self.read(&keys::chunks_after(after), limits::CHUNK_PAGE_MAX)?;
@@ -99,6 +108,7 @@ impl Index {
             index: self,
             places: BTreeMap::new(),
             segments: BTreeMap::new(),
+            owners: BTreeMap::new(),
         }
     }
 
@@ -139,6 +149,8 @@ pub(super) struct Changes<'a> {
     index: &'a Index,
     places: BTreeMap<ChunkId, Option<ChunkPlace>>,
     segments: BTreeMap<SegmentNumber, SegmentUse>,
+    /// Change in the total size of each owner's chunks, in bytes.
+    owners: BTreeMap<ChunkOwner, i64>,
 }
 
 impl Changes<'_> {
@@ -189,6 +201,8 @@ impl Changes<'_> {
             entered.chunks += 1;
             entered.bytes += u64::from(after.len);
         }
+        let charge = |place: ChunkPlace| i64::from(place.len) + limits::CHUNK_OVERHEAD_BYTES.cast_signed();
+        *self.owners.entry(id.owner()).or_default() += after.map_or(0, charge) - before.map_or(0, charge);
         self.places.insert(id, after);
     }
 
@@ -210,6 +224,13 @@ impl Changes<'_> {
         }
         for (number, used) in &self.segments {
             set.put(Family::Chunks, &keys::segment(*number), &used.encode());
+        }
+        for (owner, change) in self.owners.iter().filter(|(_, change)| **change != 0) {
+            let key = keys::owner(*owner);
+            match self.index.owner_bytes(*owner)?.saturating_add_signed(*change) {
+                0 => set.delete(Family::Chunks, &key),
+                bytes => set.put(Family::Chunks, &key, &encode_owner_bytes(bytes)),
+            }
         }
         if !set.is_empty() {
             self.index.store.write(&[set], durability)?;

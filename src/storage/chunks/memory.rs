@@ -12,6 +12,7 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 
 use super::put_clock::PutClock;
+use crate::model::chunk::{Chunk, ChunkOwner};
 use crate::model::hlc::WallTime;
 use crate::model::limits;
 use crate::model::object::ChunkId;
@@ -104,10 +105,10 @@ impl MemoryChunks {
 
 #[async_trait]
 impl ChunkStore for MemoryChunks {
-    async fn put(&self, bytes: Bytes) -> Result<ChunkId, ChunkError> {
+    async fn put(&self, chunk: Chunk) -> Result<ChunkId, ChunkError> {
         // As a disk does, it lets others have their turn.
         tokio::task::yield_now().await;
-        let id = ChunkId::of(&bytes);
+        let (id, bytes) = (chunk.id(), chunk.bytes().clone());
         let mut state = self.memory.0.lock();
         if state.is_full {
             return Err(ChunkError::Store(StoreError::DiskFull {
@@ -149,6 +150,19 @@ impl ChunkStore for MemoryChunks {
         // Not in the middle of a removal.
         let _state = self.memory.0.lock();
         self.pins.pin(id)
+    }
+
+    fn is_pinned(&self, id: &ChunkId) -> bool {
+        self.pins.is_pinned(id)
+    }
+
+    fn owner_bytes(&self, owner: ChunkOwner) -> Result<u64, ChunkError> {
+        let state = self.memory.0.lock();
+        let chunks = state.chunks.range(ChunkId::before_all_of(owner)..);
+        let owned = chunks.take_while(|(id, _)| id.owner() == owner);
+        Ok(owned
+            .map(|(_, stored)| stored.bytes.len() as u64 + limits::CHUNK_OVERHEAD_BYTES)
+            .sum())
     }
 
     async fn list(&self, after: Option<ChunkId>) -> Result<ChunkPage, ChunkError> {
@@ -260,9 +274,9 @@ mod tests {
     async fn a_full_disk_takes_no_chunk_until_there_is_room() {
         let lab = MemoryLab::open(Arc::default(), Arc::default());
         lab.memory.set_full(true);
-        let refused = lab.chunks.put(Bytes::from_static(b"a")).await.unwrap_err();
+        let refused = lab.chunks.put(Bytes::from_static(b"a").into()).await.unwrap_err();
         assert!(matches!(refused, ChunkError::Store(StoreError::DiskFull { .. })));
         lab.memory.set_full(false);
-        lab.chunks.put(Bytes::from_static(b"a")).await.unwrap();
+        lab.chunks.put(Bytes::from_static(b"a").into()).await.unwrap();
     }
 }

@@ -37,6 +37,7 @@ use self::put_clock::PutClock;
 use self::queue::{Put, Queue};
 use self::reader::Reader;
 use self::writer::Writer;
+use crate::model::chunk::{Chunk, ChunkOwner};
 use crate::model::limits;
 use crate::model::object::ChunkId;
 use crate::ports::chunks::{ChunkError, ChunkPage, ChunkPin, ChunkPins, ChunkStore, ChunkUsage, IsUsed};
@@ -206,11 +207,9 @@ impl Drop for FileChunks {
 
 #[async_trait]
 impl ChunkStore for FileChunks {
-    async fn put(&self, bytes: Bytes) -> Result<ChunkId, ChunkError> {
-        // A third of a millisecond for the longest.
-        let id = ChunkId::of(&bytes);
-        self.write(id, bytes, None).await?;
-        Ok(id)
+    async fn put(&self, chunk: Chunk) -> Result<ChunkId, ChunkError> {
+        self.write(chunk.id(), chunk.bytes().clone(), None).await?;
+        Ok(chunk.id())
     }
 
     async fn get(&self, id: ChunkId) -> Result<Option<Bytes>, ChunkError> {
@@ -230,6 +229,14 @@ impl ChunkStore for FileChunks {
 
     fn pin(&self, id: ChunkId) -> ChunkPin {
         self.pins.pin(id)
+    }
+
+    fn is_pinned(&self, id: &ChunkId) -> bool {
+        self.pins.is_pinned(id)
+    }
+
+    fn owner_bytes(&self, owner: ChunkOwner) -> Result<u64, ChunkError> {
+        Ok(self.reader.index.owner_bytes(owner)?)
     }
 
     async fn list(&self, after: Option<ChunkId>) -> Result<ChunkPage, ChunkError> {

@@ -11,7 +11,6 @@ use bytes::Bytes;
 use rustix::buffer::spare_capacity;
 use rustix::io::{pread, retry_on_intr};
 
-use crate::model::object::ChunkId;
 use crate::ports::store::StoreError;
 use crate::wire::chunks::{RecordHeader, SegmentHeader, SegmentNumber};
 
@@ -161,7 +160,7 @@ pub(super) fn read_bytes(file: &File, offset: u64, header: &RecordHeader) -> io:
     }
     // A vector may have more room than was asked for.
     bytes.truncate(len);
-    Ok((ChunkId::of(&bytes) == header.id).then(|| Bytes::from(bytes)))
+    Ok(header.id.matches(&bytes).then(|| Bytes::from(bytes)))
 }
 
 /// Reads as many bytes as there is room for. Whether there are so many.

@@ -80,6 +80,9 @@ pub struct EntryBuilder<'a> {
     outcomes: Outcomes<'a>,
     /// Which quotas forbid namespaces to grow.
     used_up: BTreeMap<Namespace, Vec<UsedUp>>,
+    /// Namespaces that may not store more idempotency records, with the allowance they have
+    /// reached.
+    over_allowance: BTreeMap<Namespace, u64>,
     entry: Entry,
     writes: WriteSet,
     results: Vec<Result<WriteResult, NotDecided>>,
@@ -99,6 +102,7 @@ impl<'a> EntryBuilder<'a> {
             workspace: Workspace::new(rows),
             outcomes: Outcomes::new(rows),
             used_up: BTreeMap::new(),
+            over_allowance: BTreeMap::new(),
             entry: Entry::default(),
             writes: WriteSet::new(),
             results: Vec::new(),
@@ -147,6 +151,11 @@ impl<'a> EntryBuilder<'a> {
         self.used_up.insert(namespace, used_up);
     }
 
+    /// Rejects new idempotency keys of a namespace from here on. Repeats still get their outcome.
+    pub fn reject_outcomes(&mut self, namespace: Namespace, allowance: u64) {
+        self.over_allowance.insert(namespace, allowance);
+    }
+
     /// Turns transactions into one commit of `origin`, with stamps from `hlc` on.
     pub fn add_writes<'s>(
         &mut self,
@@ -185,6 +194,9 @@ impl<'a> EntryBuilder<'a> {
                     true => Ok(WriteResult { outcome, is_repeat }),
                     false => Err(NotDecided::Reused(scope.key.clone())),
                 });
+            }
+            if let Some(allowance) = self.over_allowance.get(&scope.namespace) {
+                return Ok(Err(NotDecided::OverAllowance(*allowance)));
             }
             let [all, own] = self.outcomes.tallies(scope)?;
             if all.is_full_for(&own) {

@@ -27,7 +27,7 @@ pub use entry::{BuiltEntry, EntryBuilder, EntryError};
 pub use joining::{ComingRows, check_room, join_rows};
 pub use load::{LoadError, LoadedPartition, all_filled, is_filled, load, read_digest, set_filled};
 pub use log::{LogEntry, commits_from, marks_from};
-pub use outcomes::expired_outcomes;
+pub use outcomes::{expired_outcomes, outcome_bytes};
 pub use rows::{ReadError, StoredRows, read_value, scan};
 pub use scrub::{Scrub, counters_in, rows_changed};
 pub use snapshot_install::{finish_install, finish_installs};

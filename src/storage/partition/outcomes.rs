@@ -76,7 +76,7 @@ impl<'a> Outcomes<'a> {
         scope: &IdempotencyScope,
         change: impl Fn(IdempotencyTally) -> IdempotencyTally,
     ) -> Result<(), ReadError> {
-        for holder in [None, Some(scope.holder())] {
+        for holder in scope.tallied_under().map(Some).chain([None]) {
             let (_, now) = self.tally(holder)?;
             *now = change(*now);
         }
@@ -162,6 +162,17 @@ impl<'a> Outcomes<'a> {
         let size_bytes = size_of_entry(&key, &time_key, &value);
         Ok(Some((stored::decode_remembered(&value)?, size_bytes)))
     }
+}
+
+/// Returns the size of the idempotency records that a partition stores for a namespace or tenant.
+pub fn outcome_bytes(
+    store: &dyn Store,
+    partition: PartitionId,
+    holder: &Namespace,
+) -> Result<u64, ReadError> {
+    let key = tally(partition, Some(holder));
+    let tally = read_value(store, Family::Idempotency, &key, stored::decode_tally)?;
+    Ok(tally.unwrap_or_default().bytes)
 }
 
 /// The oldest outcomes of a partition, as far as they have expired: one portion, found without reading any that have not.

@@ -1,5 +1,6 @@
 //! Keys of the index of chunks: a chunk by its id, and a segment file by its number.
 
+use crate::model::chunk::ChunkOwner;
 use crate::model::object::ChunkId;
 use crate::wire::chunks::SegmentNumber;
 use crate::wire::codec::DecodeError;
@@ -8,12 +9,19 @@ use crate::wire::keys::row::KeyRange;
 
 const CHUNK_TAG: u8 = 0x01;
 const SEGMENT_TAG: u8 = 0x02;
+const OWNER_TAG: u8 = 0x03;
+
+/// Returns the key of the total size of an owner's chunks.
+#[must_use]
+pub fn owner(owner: ChunkOwner) -> Vec<u8> {
+    [&[OWNER_TAG][..], &owner.0].concat()
+}
 
 /// The key of a chunk.
 #[must_use]
-pub fn chunk(id: &ChunkId) -> [u8; 33] {
-    let mut key = [CHUNK_TAG; 33];
-    key[1..].copy_from_slice(id.as_bytes());
+pub fn chunk(id: &ChunkId) -> [u8; 1 + ChunkId::BYTES] {
+    let mut key = [CHUNK_TAG; 1 + ChunkId::BYTES];
+    key[1..].copy_from_slice(&id.to_bytes());
     key
 }
 
@@ -38,7 +46,10 @@ pub fn decode_chunk(bytes: &[u8]) -> Result<ChunkId, DecodeError> {
     if reader.u8()? != CHUNK_TAG {
         return Err(reader.error("its tag is another's"));
     }
-    let id: [u8; 32] = reader.bytes(32)?.try_into().expect("32 bytes were taken");
+    let id = reader
+        .bytes(ChunkId::BYTES)?
+        .try_into()
+        .expect("the length was checked");
     reader.end()?;
     Ok(ChunkId::from_bytes(id))
 }
@@ -76,7 +87,10 @@ mod tests {
 
     #[test]
     fn keys_come_back_and_are_in_their_ranges() {
-        let (first, last) = (ChunkId::from_bytes([0; 32]), ChunkId::from_bytes([0xff; 32]));
+        let (first, last) = (
+            ChunkId::from_bytes([0; ChunkId::BYTES]),
+            ChunkId::from_bytes([0xff; ChunkId::BYTES]),
+        );
         assert_eq!(
             (chunk(&first)[0], segment(SegmentNumber(1))[0]),
             (1, 2),

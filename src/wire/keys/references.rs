@@ -34,7 +34,7 @@ pub struct ReferenceKey {
 }
 
 fn front(chunk: &ChunkId, tag: u8, referrer: &[u8]) -> Vec<u8> {
-    [&chunk.as_bytes()[..], &[tag], referrer].concat()
+    [&chunk.to_bytes()[..], &[tag], referrer].concat()
 }
 
 impl ReferenceKey {
@@ -49,7 +49,7 @@ impl ReferenceKey {
     pub fn encode(&self) -> Vec<u8> {
         match &self.referrer {
             Referrer::Row(key) => Self::of_row(&self.chunk, &RowKey::encode(key.partition, &key.row)),
-            Referrer::Manifest(manifest) => front(&self.chunk, MANIFEST_TAG, manifest.as_bytes()),
+            Referrer::Manifest(manifest) => front(&self.chunk, MANIFEST_TAG, &manifest.to_bytes()),
             Referrer::Nobody => front(&self.chunk, NOBODY_TAG, &[]),
         }
     }
@@ -81,7 +81,7 @@ impl ReferenceKey {
     #[must_use]
     pub fn range(chunk: &ChunkId) -> KeyRange {
         KeyRange {
-            from: chunk.as_bytes().to_vec(),
+            from: chunk.to_bytes().to_vec(),
             // Behind all kinds.
             to: front(chunk, u8::MAX, &[]),
         }
@@ -92,13 +92,13 @@ impl ReferenceKey {
     pub fn whole_range() -> KeyRange {
         KeyRange {
             from: Vec::new(),
-            to: vec![u8::MAX; 33],
+            to: vec![u8::MAX; ChunkId::BYTES + 1],
         }
     }
 }
 
 fn chunk_of(reader: &mut KeyReader<'_>) -> Result<ChunkId, DecodeError> {
-    let bytes = reader.bytes(32)?;
+    let bytes = reader.bytes(ChunkId::BYTES)?;
     let hash = bytes.try_into().expect("so many bytes were taken");
     Ok(ChunkId::from_bytes(hash))
 }
@@ -118,7 +118,11 @@ mod tests {
             partition: PartitionId(258),
             row: record.sub_row(null_version()),
         };
-        for hash in [[0; 32], [7; 32], [u8::MAX; 32]] {
+        for hash in [
+            [0; ChunkId::BYTES],
+            [7; ChunkId::BYTES],
+            [u8::MAX; ChunkId::BYTES],
+        ] {
             let chunk = ChunkId::from_bytes(hash);
             let range = ReferenceKey::range(&chunk);
             let all = ReferenceKey::whole_range();
@@ -129,7 +133,7 @@ mod tests {
                 assert_eq!(ReferenceKey::decode(&bytes), Ok(key));
                 assert!(range.from <= bytes && bytes < range.to);
                 assert!(all.from <= bytes && bytes < all.to);
-                let cut = &bytes[..bytes.len().min(34) - 1];
+                let cut = &bytes[..bytes.len().min(ChunkId::BYTES + 2) - 1];
                 assert!(ReferenceKey::decode(cut).is_err());
             }
         }

@@ -64,8 +64,9 @@ mod tests {
         let usage = Usage {
             records: 300,
             bytes: 70_000,
+            footprint: 70_000,
         };
-        assert_eq!(hex::encode(&encode_usage(&usage)), "01fb2c01fc70110100");
+        assert_eq!(hex::encode(&encode_usage(&usage)), "01fb2c01fc70110100fc70110100");
         assert_eq!(decode_usage(&encode_usage(&usage)), Ok(usage));
     }
 

@@ -247,7 +247,7 @@ pub(super) fn stored() -> Vec<Seed> {
         [access_key_record(false), access_key_record(true)],
     ));
     let identity = Identity {
-        format_version: 3,
+        format_version: 4,
         cluster: "demo".parse().unwrap(),
         region: "us-east".parse().unwrap(),
         node: "us-east-1".parse().unwrap(),
@@ -262,7 +262,7 @@ pub(super) fn stored() -> Vec<Seed> {
     seeds.extend(valid("identity", [fuzzing::identity_bytes(&identity)]));
     seeds.extend(refused(
         "identity",
-        [br#"{"format_version":4,"new":[]}"#.to_vec()],
+        [br#"{"format_version":5,"new":[]}"#.to_vec()],
     ));
     seeds
 }

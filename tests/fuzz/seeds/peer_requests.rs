@@ -11,6 +11,7 @@ use atoll::context::views::{
 use atoll::model::access::{AccessKeyId, Principal};
 use atoll::model::bucket::{BucketChange, Listed, ObjectListing, ObjectPlace, ObjectQuery, Versioning};
 use atoll::model::change::ConflictPolicy;
+use atoll::model::chunk::ChunkScope;
 use atoll::model::digest::DigestSum;
 use atoll::model::idempotency::{Fingerprint, Idempotency, IdempotencyKey, IdempotencyScope, WriteResult};
 use atoll::model::ids::{Key, Namespace, PartitionId, SubKey};
@@ -233,6 +234,7 @@ fn answers() -> Vec<Answer> {
     let usage = Usage {
         records: 3,
         bytes: 70_000,
+        footprint: 70_000,
     };
     let listed = ListedKey {
         key: text(),
@@ -392,7 +394,11 @@ pub(super) fn all() -> Vec<Seed> {
         PeerRequest::Chunks(ChunkRequest::Get(vec![chunk, chunk])),
         PeerRequest::Chunks(ChunkRequest::Has(vec![chunk])),
         PeerRequest::Chunks(ChunkRequest::Lacks(vec![chunk])),
-        PeerRequest::Chunks(ChunkRequest::Put(Bytes::from_static(b"chunk"))),
+        PeerRequest::Chunks(ChunkRequest::Put(
+            ChunkScope::default(),
+            Bytes::from_static(b"chunk"),
+        )),
+        PeerRequest::Chunks(ChunkRequest::InUse(vec![chunk])),
     ]
     .map(|request| request.encode().to_vec());
     let principals = [Principal::Stranger, Principal::Operator].map(|principal| Request {

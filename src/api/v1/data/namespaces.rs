@@ -108,6 +108,10 @@ struct QuotaUse {
     /// Their bytes. Absent as `used_records`.
     #[serde(skip_serializing_if = "Option::is_none")]
     used_bytes: Option<u64>,
+    /// Bytes of tombstones, delete markers, metadata and fixed per-row charges. Present only with
+    /// `quota_bytes`, which also limits them.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    overhead_bytes: Option<u64>,
 }
 
 impl QuotaUse {
@@ -117,6 +121,10 @@ impl QuotaUse {
             quota_bytes: quota.bytes,
             used_records: usage.map(|usage| usage.records),
             used_bytes: usage.map(|usage| u64::try_from(usage.bytes).unwrap_or(u64::MAX)),
+            overhead_bytes: quota
+                .bytes
+                .and(usage)
+                .map(|usage| u64::try_from(usage.overhead_bytes()).unwrap_or(u64::MAX)),
         }
     }
 }
@@ -341,7 +349,11 @@ fn listed(api: &Api, http: &HttpRequest<'_>, found: &NamespaceUsage) -> Result<N
             })?
         }
     };
-    let usage = found.into_iter().filter_map(|(namespace, usage)| {
+    // Tombstones alone do not make a namespace exist.
+    let found = found.into_iter().filter(|(namespace, usage)| {
+        usage.has_data() || usage.footprint == 0 || node.namespaces.is_configured(namespace)
+    });
+    let usage = found.filter_map(|(namespace, usage)| {
         let name = http.caller.grant.name_of(namespace)?;
         Some(NamespaceUse {
             namespace: name.to_owned(),

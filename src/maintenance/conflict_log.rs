@@ -1,0 +1,235 @@
+//! Trims the conflict log. A namespace or tenant with a byte quota keeps as many of its newest
+//! entries as fit into its allowance. When the log as a whole has too many entries, those with the
+//! most entries lose their oldest ones, so one tenant cannot evict the entries of another (decision
+//! 0049).
+
+use std::collections::BTreeMap;
+use std::ops::ControlFlow;
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::sync::oneshot;
+
+use crate::context::NodeContext;
+use crate::model::ids::Namespace;
+use crate::model::limits;
+use crate::model::tick::Tick;
+use crate::model::usage::allowance;
+use crate::ports::clock::Clock as _;
+use crate::ports::store::{Durability, Family, Store, StoreError, WriteSet};
+use crate::wire::keys::ledger::LedgerKey;
+use crate::wire::namespace::namespace_of;
+use crate::wire::values::decode_ledger_entry;
+
+/// Minimum pause between two scans on a node without quotas, where only the entry count is limited.
+const PAUSE_WITHOUT_QUOTAS: Duration = Duration::from_secs(30);
+/// The pause after a scan is at least this multiple of its duration, which bounds the CPU share.
+const PAUSE_FACTOR: u32 = 4;
+/// Minimum interval between two warnings about evicted entries.
+const WARNING_INTERVAL: Duration = Duration::from_secs(60);
+/// Deletions per write set. The set stays small enough to be accepted on a full disk.
+const DELETIONS_PER_WRITE: usize = 256;
+
+/// Decides when the conflict log is scanned, and deletes the entries that are over a limit.
+#[derive(Debug, Default)]
+pub(super) struct ConflictLogTrimmer {
+    /// Number of entries ever written, as of the last successful trim.
+    written: Option<u64>,
+    next_scan: Tick,
+    next_warning: Tick,
+}
+
+impl ConflictLogTrimmer {
+    /// Trims the log if it has new entries and the pause after the last scan is over.
+    pub(super) async fn trim_if_due(&mut self, context: &Arc<NodeContext>) {
+        let (partitions, started) = (&context.partitions, context.clock.tick());
+        let counts = partitions
+            .ids()
+            .map(|id| partitions.read(id, |view| view.losers_written));
+        let written = Some(counts.sum());
+        if self.written == written || started < self.next_scan {
+            return;
+        }
+        let region = context.identity.region;
+        match trim(context).await {
+            Ok(evicted) => {
+                self.written = written;
+                if evicted > 0 && started >= self.next_warning {
+                    self.next_warning = started.plus(WARNING_INTERVAL);
+                    tracing::warn!(%region, evicted, "evicted the oldest conflict log entries of namespaces that are over their limit");
+                }
+            }
+            Err(error) => tracing::warn!(%region, %error, "failed to trim the conflict log; retrying"),
+        }
+        let now = context.clock.tick();
+        let mut pause = now.after(started) * PAUSE_FACTOR;
+        if context.namespaces.quotas().is_empty() {
+            pause = pause.max(PAUSE_WITHOUT_QUOTAS);
+        }
+        self.next_scan = now.plus(pause);
+    }
+}
+
+/// Deletes the entries that are over a limit and returns their number.
+async fn trim(context: &Arc<NodeContext>) -> Result<usize, StoreError> {
+    let node = Arc::clone(context);
+    let planning = context.blocking.run(move || {
+        let quota_of = |holder: &Namespace| node.namespaces.read(holder, |known| known.quota.bytes);
+        plan(node.store.as_ref(), limits::LEDGER_ENTRIES_MAX, quota_of)
+    });
+    let evicted = planning.await.unwrap_or(Err(StoreError::Closed))?;
+    for keys in evicted.chunks(DELETIONS_PER_WRITE) {
+        let mut set = WriteSet::new();
+        for key in keys {
+            set.delete(Family::Losers, key);
+        }
+        let (done, written) = oneshot::channel();
+        let completion = Box::new(move |result| drop(done.send(result)));
+        context.committer.submit(set, Durability::Deferred, completion);
+        written.await.unwrap_or(Err(StoreError::Closed))?;
+    }
+    Ok(evicted.len())
+}
+
+/// The entries of one namespace or tenant.
+#[derive(Debug, Default)]
+struct Share {
+    entries: u64,
+    bytes: u64,
+    entries_max: u64,
+    bytes_max: u64,
+}
+
+impl Share {
+    /// The newest entry is kept whatever its size.
+    fn is_over(&self) -> bool {
+        self.entries > self.entries_max || (self.bytes > self.bytes_max && self.entries > 1)
+    }
+}
+
+/// Returns the keys of the entries to evict.
+fn plan(
+    store: &dyn Store,
+    entries_max: u64,
+    quota_of: impl Fn(&Namespace) -> Option<u64>,
+) -> Result<Vec<Vec<u8>>, StoreError> {
+    let mut shares: BTreeMap<Namespace, Share> = BTreeMap::new();
+    scan(store, |_, holders, bytes| {
+        for holder in holders {
+            let share = shares.entry(holder.clone()).or_default();
+            share.entries += 1;
+            share.bytes += bytes;
+        }
+        ControlFlow::Continue(())
+    })?;
+    let top_level = shares
+        .iter()
+        .filter(|(holder, _)| holder.is_whole_tenant() || holder.whole_tenant().is_none());
+    let fair_share = fair_share(top_level.map(|(_, share)| share.entries).collect(), entries_max);
+    for (holder, share) in &mut shares {
+        share.entries_max = fair_share;
+        share.bytes_max = quota_of(holder).map_or(u64::MAX, allowance);
+    }
+    shares.retain(|_, share| share.is_over());
+    let mut evicted = Vec::new();
+    scan(store, |key, holders, bytes| {
+        if shares.is_empty() {
+            return ControlFlow::Break(());
+        }
+        if holders.iter().any(|holder| shares.contains_key(holder)) {
+            evicted.push(key.to_vec());
+            for holder in holders {
+                let Some(share) = shares.get_mut(holder) else {
+                    continue;
+                };
+                share.entries -= 1;
+                share.bytes = share.bytes.saturating_sub(bytes);
+                if !share.is_over() {
+                    shares.remove(holder);
+                }
+            }
+        }
+        ControlFlow::Continue(())
+    })?;
+    Ok(evicted)
+}
+
+/// Visits the entries oldest first, each with its key, the names it is charged to, and its size.
+fn scan(
+    store: &dyn Store,
+    mut visit: impl FnMut(&[u8], &[Namespace], u64) -> ControlFlow<()>,
+) -> Result<(), StoreError> {
+    let all = LedgerKey::whole_range();
+    store.scan(Family::Losers, &all.from, &all.to, &mut |key, value| {
+        // A losing setting is charged to the namespace that it configures.
+        let namespace = decode_ledger_entry(value).map_or_else(
+            |_| Namespace::system(),
+            |entry| namespace_of(&entry.record).unwrap_or(entry.record.namespace),
+        );
+        let tenant = namespace.whole_tenant().filter(|tenant| *tenant != namespace);
+        let holders: Vec<Namespace> = tenant.into_iter().chain([namespace]).collect();
+        visit(key, &holders, (key.len() + value.len()) as u64)
+    })
+}
+
+/// Returns the largest per-holder cap under which all `counts` fit into `total` (max-min fairness).
+fn fair_share(mut counts: Vec<u64>, mut total: u64) -> u64 {
+    counts.sort_unstable();
+    for (position, count) in counts.iter().enumerate() {
+        let even = total / (counts.len() - position) as u64;
+        if *count > even {
+            return even;
+        }
+        total -= count;
+    }
+    u64::MAX
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::model::hlc::{Hlc, WallTime};
+    use crate::model::ids::{Key, PartitionId};
+    use crate::model::record::{RecordId, RecordType, Version};
+    use crate::model::rows::LossReason;
+    use crate::storage::MemoryStore;
+    use crate::wire::values::{LedgerEntry, encode_ledger_entry};
+
+    #[test]
+    fn a_full_log_evicts_the_oldest_entries_of_the_largest_tenant() {
+        let (store, mut set) = (MemoryStore::new(), WriteSet::new());
+        let names = [
+            "quiet/aa", "shop", "noisy/aa", "noisy/bb", "noisy/cc", "noisy/dd", "quiet/aa",
+        ];
+        let key = |number| {
+            LedgerKey {
+                lost_at: WallTime::from_micros(number),
+                partition: PartitionId(0),
+                number,
+            }
+            .encode()
+        };
+        for (number, name) in (0..).zip(names) {
+            let version = Version {
+                hlc: Hlc(1),
+                region: "us".parse().unwrap(),
+            };
+            let entry = LedgerEntry {
+                record: RecordId::new(
+                    name.parse().unwrap(),
+                    RecordType::Register,
+                    Key::new("k").unwrap(),
+                ),
+                field: None,
+                winner: version,
+                loser: version,
+                value: None,
+                reason: LossReason::Overruled,
+            };
+            set.put(Family::Losers, &key(number), &encode_ledger_entry(&entry));
+        }
+        store.write(&[set], Durability::Synced).unwrap();
+        assert!(plan(&store, 7, |_| None).unwrap().is_empty());
+        assert_eq!(plan(&store, 5, |_| None).unwrap(), [key(2), key(3)]);
+    }
+}

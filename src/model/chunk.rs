@@ -1,0 +1,196 @@
+//! Chunk addresses. An address consists of a scope and a hash, so equal content is deduplicated
+//! only within one scope (decision 0050).
+
+use std::fmt;
+
+use bytes::Bytes;
+use serde::{Deserialize, Serialize};
+
+use crate::model::ids::{Namespace, Tenant};
+
+const OWNER_CONTEXT: &str = "atoll 2026 chunk owner v1";
+const GUEST_CONTEXT: &str = "atoll 2026 chunk guest v1";
+
+/// Identifies the tenant or bucket that is charged for a chunk. The default value stands for all
+/// buckets that have neither a tenant nor a byte quota.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+pub struct ChunkOwner(pub [u8; 12]);
+
+impl ChunkOwner {
+    /// Derives the owner from a bucket name or a whole-tenant name such as `acme/`.
+    #[must_use]
+    pub fn of(holder: &Namespace) -> Self {
+        let hash = blake3::derive_key(OWNER_CONTEXT, holder.as_str().as_bytes());
+        Self(*hash.first_chunk().expect("a hash has 32 bytes"))
+    }
+}
+
+/// The domain within which chunks are deduplicated.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+pub struct ChunkScope {
+    owner: ChunkOwner,
+    /// Zero for the bucket's own tenant. Other writers get a separate domain, because otherwise
+    /// their upload times would reveal which content the owner stores.
+    guest: [u8; 4],
+}
+
+impl ChunkScope {
+    /// Returns the scope for chunks that a client of the tenant `writer` uploads to `bucket`.
+    #[must_use]
+    pub fn new(owner: ChunkOwner, bucket: &Namespace, writer: Option<Tenant>) -> Self {
+        if bucket.whole_tenant() == writer.map(Namespace::all_of) {
+            return Self { owner, guest: [0; 4] };
+        }
+        let name = writer.as_ref().map_or("", Tenant::as_str);
+        let [a, b, c, d, ..] = blake3::derive_key(GUEST_CONTEXT, name.as_bytes());
+        let guest = [a | 1, b, c, d];
+        Self { owner, guest }
+    }
+}
+
+/// The address of a chunk: its scope, followed by a BLAKE3 hash of its bytes that is keyed with the
+/// scope. Addresses sort by owner first.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+pub struct ChunkId {
+    scope: ChunkScope,
+    hash: [u8; 32],
+}
+
+impl ChunkId {
+    /// Length of an encoded address.
+    pub const BYTES: usize = 48;
+
+    /// Computes the address of `bytes` in `scope`.
+    #[must_use]
+    pub fn new(scope: ChunkScope, bytes: &[u8]) -> Self {
+        let mut key = [0; 32];
+        key[..12].copy_from_slice(&scope.owner.0);
+        key[12..16].copy_from_slice(&scope.guest);
+        let hash = *blake3::keyed_hash(&key, bytes).as_bytes();
+        Self { scope, hash }
+    }
+
+    /// Computes the address of `bytes` in the default scope.
+    #[must_use]
+    pub fn of(bytes: &[u8]) -> Self {
+        Self::new(ChunkScope::default(), bytes)
+    }
+
+    /// Returns an address that sorts before all chunks of `owner` and after those of lower owners.
+    #[must_use]
+    pub fn before_all_of(owner: ChunkOwner) -> Self {
+        let scope = ChunkScope { owner, guest: [0; 4] };
+        Self { scope, hash: [0; 32] }
+    }
+
+    #[must_use]
+    pub fn scope(&self) -> ChunkScope {
+        self.scope
+    }
+
+    #[must_use]
+    pub fn owner(&self) -> ChunkOwner {
+        self.scope.owner
+    }
+
+    #[must_use]
+    pub fn hash(&self) -> [u8; 32] {
+        self.hash
+    }
+
+    /// Returns whether this is the address of `bytes`.
+    #[must_use]
+    pub fn matches(&self, bytes: &[u8]) -> bool {
+        Self::new(self.scope, bytes) == *self
+    }
+
+    /// Decodes the result of [`Self::to_bytes`].
+    #[must_use]
+    pub fn from_bytes(bytes: [u8; Self::BYTES]) -> Self {
+        let mut id = Self::before_all_of(ChunkOwner::default());
+        id.scope.owner.0.copy_from_slice(&bytes[..12]);
+        id.scope.guest.copy_from_slice(&bytes[12..16]);
+        id.hash.copy_from_slice(&bytes[16..]);
+        id
+    }
+
+    /// Encodes the address. The encoding preserves the sort order.
+    #[must_use]
+    pub fn to_bytes(self) -> [u8; Self::BYTES] {
+        let mut bytes = [0; Self::BYTES];
+        bytes[..12].copy_from_slice(&self.scope.owner.0);
+        bytes[12..16].copy_from_slice(&self.scope.guest);
+        bytes[16..].copy_from_slice(&self.hash);
+        bytes
+    }
+}
+
+impl fmt::Display for ChunkId {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.to_bytes()
+            .iter()
+            .try_for_each(|byte| write!(f, "{byte:02x}"))
+    }
+}
+
+impl fmt::Debug for ChunkId {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        fmt::Display::fmt(self, f)
+    }
+}
+
+/// The bytes of a chunk together with their address, so that they are hashed only once per node.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Chunk {
+    id: ChunkId,
+    bytes: Bytes,
+}
+
+impl Chunk {
+    /// Hashes `bytes`, which takes about 0.3 ms per MiB.
+    #[must_use]
+    pub fn new(scope: ChunkScope, bytes: Bytes) -> Self {
+        let id = ChunkId::new(scope, &bytes);
+        Self { id, bytes }
+    }
+
+    #[must_use]
+    pub fn id(&self) -> ChunkId {
+        self.id
+    }
+
+    #[must_use]
+    pub fn bytes(&self) -> &Bytes {
+        &self.bytes
+    }
+}
+
+#[cfg(test)]
+impl From<Bytes> for Chunk {
+    fn from(bytes: Bytes) -> Self {
+        Self::new(ChunkScope::default(), bytes)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeSet;
+
+    use super::*;
+
+    #[test]
+    fn equal_content_has_a_different_address_in_every_scope() {
+        let (mut hashes, tenants) = (BTreeSet::new(), ["acme", "other"]);
+        for tenant in tenants {
+            let bucket: Namespace = format!("{tenant}/photos").parse().unwrap();
+            let owner = ChunkOwner::of(&bucket.whole_tenant().unwrap());
+            for writer in tenants.map(|name| name.parse().ok()).into_iter().chain([None]) {
+                let id = ChunkId::new(ChunkScope::new(owner, &bucket, writer), b"x");
+                assert!(hashes.insert(id.hash));
+                assert!(id.matches(b"x") && !id.matches(b"y"));
+                assert!(id.owner() == owner && ChunkId::before_all_of(owner) < id);
+                assert_eq!(ChunkId::from_bytes(id.to_bytes()), id);
+            }
+        }
+    }
+}

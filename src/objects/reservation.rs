@@ -1,0 +1,255 @@
+//! Admits an upload against the quotas of its bucket before any chunk is stored (decision 0049).
+//!
+//! The partition leader makes the binding decision when the row is written. The checks here keep
+//! uploads that would be rejected off the disk, and make concurrent uploads take each other into
+//! account.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use tokio::time::{Instant, sleep};
+
+use crate::context::admissions::Admission;
+use crate::context::errors::RegionError;
+use crate::context::views::Answer;
+use crate::model::bucket::ObjectQuery;
+use crate::model::chunk::{ChunkOwner, ChunkScope};
+use crate::model::ids::{Key, Namespace, Tenant};
+use crate::model::limits;
+use crate::model::object::null_version;
+use crate::model::request::{Action, Query, Request};
+use crate::model::session::Consistency;
+use crate::model::usage::Growth;
+use crate::objects::Objects;
+
+/// How long an upload waits for other uploads to finish or for a sweep to make room.
+const WAIT: Duration = Duration::from_secs(15);
+/// Interval between checks while an upload waits.
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
+
+/// The row that an upload will write.
+#[derive(Debug, Clone, Copy)]
+pub(crate) enum UploadKind {
+    /// An object version, which replaces the `null` version unless the bucket keeps versions.
+    Object { keeps_versions: bool },
+    /// A part of a multipart upload, which replaces an earlier part of the given size.
+    Part { replaced_bytes: u64 },
+}
+
+/// Describes where uploaded bytes go.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Destination<'a> {
+    pub(crate) bucket: &'a Namespace,
+    pub(crate) key: &'a Key,
+    /// The tenant of the client.
+    pub(crate) writer: Option<Tenant>,
+    pub(crate) kind: UploadKind,
+}
+
+/// The room that uploads in flight have reserved, in bytes.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+struct Reserved {
+    /// Expected growth of the usage.
+    growth: u64,
+    /// Bytes that are not stored as chunks yet.
+    unwritten: u64,
+}
+
+/// The reservations on this node, by quota holder.
+#[derive(Debug, Default)]
+pub(super) struct Reservations(Mutex<BTreeMap<Namespace, Reserved>>);
+
+/// The room of one upload, which is released on drop.
+#[derive(Debug)]
+pub(super) struct Reservation {
+    table: Arc<Reservations>,
+    /// The byte quotas that apply. The last holder owns the chunks.
+    quotas: Vec<(Namespace, u64)>,
+    /// The upload size that was admitted so far.
+    size: u64,
+    own: Reserved,
+}
+
+impl Reservation {
+    /// Records that a chunk is stored, and therefore counted by the chunk store.
+    pub(super) fn on_written(&mut self, bytes: u64) {
+        let unwritten = self.own.unwritten.saturating_sub(bytes);
+        self.set(Reserved {
+            unwritten,
+            ..self.own
+        });
+    }
+
+    fn set(&mut self, own: Reserved) {
+        let table = Arc::clone(&self.table);
+        self.set_in(&mut table.0.lock(), own);
+    }
+
+    fn set_in(&mut self, table: &mut BTreeMap<Namespace, Reserved>, own: Reserved) {
+        for (holder, _) in &self.quotas {
+            let total = table.entry(holder.clone()).or_default();
+            total.growth = total.growth + own.growth - self.own.growth;
+            total.unwritten = total.unwritten + own.unwritten - self.own.unwritten;
+            if *total == Reserved::default() {
+                table.remove(holder);
+            }
+        }
+        self.own = own;
+    }
+}
+
+impl Drop for Reservation {
+    fn drop(&mut self) {
+        self.set(Reserved::default());
+    }
+}
+
+impl Objects {
+    /// Returns the scope of the chunks that are uploaded to a destination.
+    pub(super) fn scope(&self, to: &Destination<'_>) -> ChunkScope {
+        let owner = self.context().namespaces.chunk_owner(to.bucket);
+        ChunkScope::new(owner, to.bucket, to.writer)
+    }
+
+    /// Returns an empty reservation.
+    pub(super) fn reservation(&self, bucket: &Namespace) -> Reservation {
+        Reservation {
+            table: Arc::clone(&self.reservations),
+            quotas: self.context().namespaces.byte_quotas(bucket),
+            size: 0,
+            own: Reserved::default(),
+        }
+    }
+
+    /// Extends a reservation to an upload of `size` bytes, waiting for room if necessary.
+    ///
+    /// # Errors
+    /// [`RegionError::QuotaUsedUp`] if the upload does not fit a quota, and
+    /// [`RegionError::Overloaded`] if there is no room in time.
+    pub(super) async fn reserve(
+        &self,
+        reservation: &mut Reservation,
+        to: &Destination<'_>,
+        size: u64,
+        admission: &Admission,
+    ) -> Result<(), RegionError> {
+        let context = self.context();
+        if size <= reservation.size
+            || (reservation.quotas.is_empty() && context.used_up(to.bucket).is_empty())
+        {
+            return Ok(());
+        }
+        let deadline = Instant::now() + WAIT;
+        loop {
+            let growth = Box::pin(self.growth(to, size, admission)).await;
+            // If the current version cannot be read, the check of the row decides alone.
+            let growth = growth.unwrap_or_default();
+            if let Some(used_up) = context
+                .used_up(to.bucket)
+                .iter()
+                .find(|used_up| used_up.forbids(growth))
+            {
+                return Err(RegionError::QuotaUsedUp(used_up.to_string()));
+            }
+            if self.try_reserve(reservation, size, u64::try_from(growth.bytes).unwrap_or(0))? {
+                return Ok(());
+            }
+            if Instant::now() >= deadline {
+                return Err(RegionError::no_room_for_upload());
+            }
+            sleep(POLL_INTERVAL).await;
+        }
+    }
+
+    /// Returns a lower bound for the growth that an upload causes.
+    async fn growth(
+        &self,
+        to: &Destination<'_>,
+        size: u64,
+        admission: &Admission,
+    ) -> Result<Growth, RegionError> {
+        let (records, replaced) = match to.kind {
+            UploadKind::Part { replaced_bytes } => (0, replaced_bytes),
+            UploadKind::Object { keeps_versions } => {
+                let query = ObjectQuery::Version {
+                    bucket: to.bucket.clone(),
+                    key: to.key.clone(),
+                    id: (!keeps_versions).then(null_version),
+                };
+                // The store reads on its own behalf, because the client may lack read permission.
+                let read = Request {
+                    consistency: Some(Consistency::LocalQuorum),
+                    ..Request::new(to.bucket.clone(), Action::Read(Query::Objects(query)))
+                };
+                let Answer::Object(found) = self.region.execute(&read, admission).await.result?.answer else {
+                    return Err(RegionError::unexpected());
+                };
+                let replaced = found.as_ref().filter(|_| !keeps_versions);
+                (
+                    i64::from(found.is_none()),
+                    replaced.map_or(0, |found| found.version.size),
+                )
+            }
+        };
+        let bytes = i128::from(size) - i128::from(replaced);
+        Ok(Growth {
+            records,
+            bytes,
+            footprint: bytes,
+        })
+    }
+
+    /// Extends a reservation if there is room now, and returns whether it did.
+    fn try_reserve(
+        &self,
+        reservation: &mut Reservation,
+        size: u64,
+        growth: u64,
+    ) -> Result<bool, RegionError> {
+        let context = self.context();
+        let (more, mut table) = (size - reservation.size, self.reservations.0.lock());
+        let mut has_room = true;
+        for (holder, quota_bytes) in reservation.quotas.iter().filter(|_| growth > 0) {
+            let (used, quota) = (context.usage.in_region(holder).bytes, u128::from(*quota_bytes));
+            let limit = quota + u128::from(limits::UPLOAD_OVERSHOOT_BYTES_MAX);
+            if used.saturating_add(growth.into()) > limit {
+                let whose = if holder.is_whole_tenant() {
+                    "tenant"
+                } else {
+                    "bucket"
+                };
+                return Err(RegionError::QuotaUsedUp(format!(
+                    "the upload does not fit the quota of the {whose} in this region ({used} of {quota} bytes are \
+                     used), so nothing was stored; delete objects or ask an admin to raise the quota"
+                )));
+            }
+            let others = table.get(holder).map_or(0, |all| all.growth) - reservation.own.growth;
+            let expected = used + u128::from(others);
+            // Uploads of unknown length would deadlock if they waited for each other halfway.
+            let is_started = reservation.size > 0;
+            has_room &=
+                is_started || others == 0 || (expected < quota && expected + u128::from(growth) <= limit);
+        }
+        if let Some((holder, _)) = reservation.quotas.last().filter(|_| has_room) {
+            let owner = ChunkOwner::of(holder);
+            let stored = context.chunks.stored().owner_bytes(owner);
+            let stored = stored.map_err(|error| RegionError::unavailable(error.to_string()))?;
+            let wanted = stored + table.get(holder).map_or(0, |all| all.unwritten) + more;
+            if context
+                .chunk_budget(owner)
+                .is_some_and(|budget| wanted > budget.wait_above)
+            {
+                context.sweeps.request(owner, true);
+                has_room = false;
+            }
+        }
+        if has_room {
+            let unwritten = reservation.own.unwritten + more;
+            reservation.set_in(&mut table, Reserved { growth, unwritten });
+            reservation.size = size;
+        }
+        Ok(has_room)
+    }
+}

@@ -1,0 +1,147 @@
+//! Collects the unreferenced chunks of an owner that is over its chunk budget, without waiting for
+//! the grace period. An explicit check with the other nodes replaces the protection that the grace
+//! period provides (decision 0049).
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use futures_util::StreamExt as _;
+use futures_util::stream::FuturesUnordered;
+use tokio::sync::Mutex;
+use tokio::time::sleep;
+
+use crate::context::errors::RegionError;
+use crate::model::chunk::{ChunkId, ChunkOwner};
+use crate::model::hlc::WallTime;
+use crate::objects::Objects;
+use crate::ports::chunks::ChunkError;
+use crate::ports::clock::Clock as _;
+use crate::storage::Garbage;
+
+/// How long a chunk must have been unreferenced. This gives a reader that has just found the row
+/// time to pin the chunk. The safety of writes does not depend on it.
+const UNREFERENCED_MIN: Duration = Duration::from_secs(1);
+/// Minimum pause before each sweep of an owner.
+const PAUSE: Duration = Duration::from_millis(250);
+/// Growth of the dead space in segment files that triggers a compaction.
+const COMPACTION_BYTES: u64 = 8 * 1024 * 1024;
+
+#[derive(Debug, thiserror::Error)]
+enum SweepError {
+    #[error(transparent)]
+    Chunks(#[from] ChunkError),
+    #[error(transparent)]
+    Region(#[from] RegionError),
+}
+
+impl Objects {
+    /// Serves sweep requests forever. Owners are swept concurrently, so that a large one does not
+    /// delay the others.
+    pub(super) async fn sweep_on_request(&self) {
+        let clock = &self.context().clock;
+        // Steady time, so that setting the clock does not age chunks.
+        let (wall, tick) = (clock.now(), clock.tick());
+        let now = || wall.plus(clock.tick().after(tick));
+        let dead_bytes = Mutex::new(0);
+        let (mut active, mut running) = (BTreeSet::new(), FuturesUnordered::new());
+        loop {
+            tokio::select! {
+                biased;
+                Some(owner) = running.next() => {
+                    active.remove(&owner);
+                }
+                requests = self.context().sweeps.requests() => {
+                    for (owner, is_forced) in requests {
+                        if active.insert(owner) {
+                            running.push(self.enforce_budget(owner, is_forced, &now, &dead_bytes));
+                        }
+                    }
+                }
+            }
+        }
+    }
+
+    /// Sweeps until the owner is below its threshold, and then returns the owner.
+    async fn enforce_budget(
+        &self,
+        owner: ChunkOwner,
+        is_forced: bool,
+        now: &(impl Fn() -> WallTime + Sync),
+        dead_bytes: &Mutex<u64>,
+    ) -> ChunkOwner {
+        let context = self.context();
+        let is_over = || {
+            let stored = context.chunks.stored().owner_bytes(owner).unwrap_or(0);
+            context
+                .chunk_budget(owner)
+                .is_some_and(|budget| stored > budget.collect_above)
+        };
+        let mut pause = PAUSE;
+        loop {
+            sleep(pause).await;
+            let started = context.clock.tick();
+            let round = async {
+                if is_forced || is_over() {
+                    self.sweep(owner, now()).await?;
+                }
+                Ok::<_, SweepError>(self.compact_if_due(dead_bytes).await?)
+            };
+            if let Err(error) = round.await {
+                tracing::debug!(%error, "failed to collect unreferenced chunks early; retrying");
+            }
+            if !is_over() {
+                return owner;
+            }
+            pause = PAUSE.max(context.clock.tick().after(started));
+        }
+    }
+
+    /// Checks all chunks of an owner once.
+    async fn sweep(&self, owner: ChunkOwner, now: WallTime) -> Result<(), SweepError> {
+        let chunks = &self.context().chunks;
+        let mut after = Some(ChunkId::before_all_of(owner));
+        while after.is_some_and(|after| after.owner() == owner) {
+            let (garbage, next) = chunks
+                .garbage_of_owner(after, owner, UNREFERENCED_MIN, now)
+                .await?;
+            if !garbage.is_empty() {
+                self.remove_if_unused(garbage).await?;
+            }
+            after = next;
+        }
+        Ok(())
+    }
+
+    /// Removes the chunks that no write or read in the region needs.
+    async fn remove_if_unused(&self, mut garbage: Vec<Garbage>) -> Result<(), SweepError> {
+        let context = self.context();
+        // An upload that sends one of these chunks from here on protects it on arrival.
+        let candidates = context
+            .sweeps
+            .watch(garbage.iter().map(|chunk| chunk.id).collect());
+        // An earlier upload either still pins the chunk, or has already submitted its write.
+        let in_use = self.region.in_use_in_region(candidates.ids()).await?;
+        garbage.retain(|chunk| !in_use.contains(&chunk.id));
+        if garbage.is_empty() {
+            return Ok(());
+        }
+        // After this barrier, such a write has a row here, and `remove` checks for rows.
+        self.region.settle_writes().await?;
+        let removed = context.chunks.remove(garbage, Duration::ZERO).await?;
+        context.sweeps.removed.add(removed);
+        Ok(())
+    }
+
+    /// Compacts segments if their dead space has grown since compaction last had nothing to do.
+    /// Dead space also grows without removals, because a deduplicated put appends a record.
+    async fn compact_if_due(&self, baseline: &Mutex<u64>) -> Result<(), ChunkError> {
+        let (store, mut baseline) = (self.context().chunks.stored(), baseline.lock().await);
+        let usage = store.usage();
+        let dead_bytes = usage.disk_bytes.saturating_sub(usage.bytes);
+        *baseline = dead_bytes.min(*baseline);
+        if dead_bytes >= *baseline + COMPACTION_BYTES && store.compact().await? == 0 {
+            *baseline = dead_bytes;
+        }
+        Ok(())
+    }
+}

@@ -47,6 +47,7 @@ fn put(number: u64) -> Transaction {
         expires_at: None,
     };
     Transaction {
+        bucket: None,
         writes: vec![WriteRequest {
             namespace: namespace(),
             key: key(number),

@@ -72,6 +72,8 @@ pub(crate) struct NamespacePutArgs {
     #[arg(long, value_name = "COUNT", requires = "rate", value_parser = parse_limit)]
     burst: Option<Value>,
     /// Move the home although the old one is lost, with what it had not sent to others
+    ///
+    /// Also changes the conflict policy without waiting for unreachable regions.
     #[arg(long)]
     force: bool,
 }

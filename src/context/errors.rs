@@ -77,6 +77,9 @@ pub enum RegionError {
     /// As [`Self::NotAllowed`], to somebody who has shown no key; nothing was done.
     #[error("{0}: nothing was done; show a key")]
     KeyNeeded(String),
+    /// The write is based on bucket settings that have changed since. Nothing was written.
+    #[error("the bucket's settings changed during the write and nothing was written: try again")]
+    BucketChanged,
 }
 
 /// Whether a write was made that has no answer.

@@ -15,6 +15,7 @@ use crate::model::limits;
 use crate::model::namespace::{NamespaceConfiguration, Takeover};
 use crate::model::policy::Policy;
 use crate::model::record::{RecordId, Version};
+use crate::model::request::Transaction;
 use crate::model::rows::RegisterRow;
 use crate::model::usage::Quota;
 use crate::model::vector::{Dot, VersionVector};
@@ -82,6 +83,16 @@ impl NamespaceCatalog {
     pub fn home_version(&self, namespace: &Namespace) -> Option<Version> {
         let configured = self.configured.read();
         configured.get(namespace).and_then(|known| known.home_version)
+    }
+
+    /// Returns whether a transaction is based on bucket settings that have changed since.
+    pub fn is_superseded(&self, transaction: &Transaction) -> bool {
+        let (Some(revision), Some(write)) = (transaction.bucket, transaction.writes.first()) else {
+            return false;
+        };
+        self.read(&write.namespace, |known| {
+            revision.is_superseded_by(known.bucket.as_deref())
+        })
     }
 
     /// The policy of a bucket, if it has one.

@@ -52,6 +52,8 @@ pub enum Answer {
     Upload(UploadView),
     /// A listing of a bucket.
     Objects(ObjectPage),
+    /// A barrier was reached. The response's session token is the result.
+    Barrier,
 }
 
 /// A version of an object.

@@ -2,28 +2,24 @@
 //!
 //! A bucket goes only when it is empty in all regions: none is deleted while one of them cannot say what it has. After the bucket is gone, and all have
 //! heard of it, they are asked once more, since an object may have come in between, and the bucket is put back then, unless somebody has made it anew.
-//! What was on its way into it all that time stays, unseen, and is in the bucket if it is made again.
+//! A write that is still in flight when the bucket is deleted is rejected (decision 0054).
 
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures_util::future::try_join_all;
-use tokio::time::timeout;
+use tokio::time::Instant;
 
 use crate::context::admissions::Admission;
 use crate::context::errors::RegionError;
 use crate::context::views::Answer;
-use crate::coordinator::{LocalRegion, Way};
-use crate::model::access::Principal;
+use crate::coordinator::LocalRegion;
 use crate::model::bucket::{Bucket, BucketRefusal, Listed, ObjectListing, ObjectQuery};
-use crate::model::hlc::Hlc;
 use crate::model::ids::{Namespace, RegionId};
 use crate::model::limits;
 use crate::model::namespace::NamespaceConfiguration;
 use crate::model::object;
-use crate::model::partition_set::PartitionScope;
 use crate::model::request::{Action, Query, Request};
-use crate::model::session::{Consistency, SessionToken};
+use crate::model::session::Consistency;
 use crate::wire::namespace::StoredSetting;
 
 /// How long regions may take to say whether a bucket is empty. They are asked twice while a client waits.
@@ -65,7 +61,7 @@ impl LocalRegion {
                     .to_owned(),
             )),
             (Some(_), None) => {
-                self.check_empty(namespace, SessionToken::default(), admission)
+                self.check_empty(namespace, Instant::now() + LOOK_TIMEOUT, admission)
                     .await
             }
             _ => Ok(()),
@@ -79,13 +75,14 @@ impl LocalRegion {
         deleted: Arc<Bucket>,
         admission: &Admission,
     ) -> Result<(), RegionError> {
-        let partition = self.context().home_partition(namespace);
-        let known = self.seen(PartitionScope::Partition(partition), true)?;
-        // Who has heard of it takes nothing more.
-        let deletion = (self.region(), known.stamp(self.region()));
-        let looked = self
-            .check_empty(namespace, [deletion].into_iter().collect(), admission)
-            .await;
+        let deadline = Instant::now() + LOOK_TIMEOUT;
+        // A region that has confirmed the deletion accepts no more writes.
+        let looked = match self.confirm_settings(deadline, admission).await {
+            Ok(()) => self.check_empty(namespace, deadline, admission).await,
+            Err(regions) => Err(RegionError::unavailable(format!(
+                "{regions} did not confirm the deletion in time, so the bucket stays: try again"
+            ))),
+        };
         if looked.is_err() {
             let tags = self.configuration_tags(namespace).await?;
             let namespaces = &self.context().namespaces;
@@ -100,11 +97,11 @@ impl LocalRegion {
         looked
     }
 
-    /// Refuses a bucket in which any region has something, once all have what is in `seen`.
+    /// Rejects a bucket in which any region has acknowledged an object.
     async fn check_empty(
         &self,
         bucket: &Namespace,
-        seen: SessionToken,
+        deadline: Instant,
         admission: &Admission,
     ) -> Result<(), RegionError> {
         let listing = ObjectListing {
@@ -116,47 +113,21 @@ impl LocalRegion {
             limit: 1,
         };
         let query = Query::Objects(ObjectQuery::Listing(listing));
-        let mut request = Request {
+        let remaining = || deadline.saturating_duration_since(Instant::now());
+        self.catch_up_with_all_regions(bucket, remaining(), admission)
+            .await?;
+        let request = Request {
             consistency: Some(Consistency::LocalQuorum),
-            session: seen,
-            timeout: LOOK_TIMEOUT,
-            // Whoever may delete a bucket need not be allowed to list it, and once it is gone its policy lets nobody in.
-            principal: Principal::Operator,
+            timeout: remaining(),
             ..Request::new(bucket.clone(), Action::Read(query))
         };
-        let looking = async {
-            // What they list does not count, since it may have been deleted elsewhere: this region lists once it has all that they have written.
-            let peers = self.context().peers.iter();
-            let asking = peers.map(|peer| self.last_stamp_of(peer.region(), &request));
-            for (region, stamp) in try_join_all(asking).await? {
-                request.session.note(region, stamp);
-            }
-            self.ask_itself(request, admission).await
-        };
-        let late = |_| {
-            RegionError::unavailable(
-                "not all regions have said in time whether the bucket is empty: it stays; try again",
-            )
-        };
-        match timeout(LOOK_TIMEOUT, looking).await.map_err(late).flatten()? {
+        match self.ask_itself(request, admission).await? {
             Answer::Objects(page) if page.entries.is_empty() => Ok(()),
             Answer::Objects(_) => Err(RegionError::Conflict(
                 "the bucket is not empty: delete its objects first, with all their versions".to_owned(),
             )),
             _ => Err(RegionError::unexpected()),
         }
-    }
-
-    /// The last stamp that another region has given a write of its own when it answers a request.
-    async fn last_stamp_of(
-        &self,
-        region: RegionId,
-        request: &Request,
-    ) -> Result<(RegionId, Hlc), RegionError> {
-        let way = Way::new(region, "which may have objects in the bucket");
-        let way = way.or("a bucket can be deleted when all regions say that it is empty");
-        let response = self.execute_in(&way, request, request.timeout).await?;
-        Ok((region, response.result?.session.stamp(region)))
     }
 
     /// What simulated clients and tests ask, who have no protocol.

@@ -14,7 +14,7 @@ use crate::coordinator::local_guarantees::{AtHome, Unfilled};
 use crate::coordinator::{Answered, Execution, POLL};
 use crate::model::ids::RegionId;
 use crate::model::partition_set::PartitionScope;
-use crate::model::request::Action;
+use crate::model::request::{Action, Query};
 use crate::model::session::Consistency;
 use crate::region::Reliance;
 
@@ -56,6 +56,7 @@ impl<'a> Guard<'a> {
         let (region, request, scope) = (execution.region, execution.request, execution.scope);
         let namespaces = &region.context().namespaces;
         let elsewhere = |way| Ok(Entered::Forward(Target::Region(way)));
+        let authority = |way| Ok(Entered::Forward(Target::Authority(way)));
         let other = request.region.filter(|other| *other != region.region());
         loop {
             // Before anything else: how the namespace is configured may be among what is not here.
@@ -78,12 +79,12 @@ impl<'a> Guard<'a> {
                 match Box::pin(execution.enter_home()).await? {
                     Home::Here(at_home) => home = Some(at_home),
                     Home::At(region) => {
-                        return elsewhere(Way::new(region, "the home region of the namespace"));
+                        return authority(Way::new(region, "the home region of the namespace"));
                     }
                 }
             } else if let Some(other) = other {
                 let way = Way::new(other, "which has the records of the upload");
-                return elsewhere(way.or("try again, or begin the upload anew in another region"));
+                return authority(way.or("try again, or begin the upload anew in another region"));
             }
             let Some(held) = region.holding(scope) else {
                 if region.unfilled(scope).is_some() {
@@ -150,7 +151,11 @@ impl<'a> Guard<'a> {
                 region.observe(&request.session);
             }
         }
-        if request.is_write() {
+        if let Action::Write(transaction) = &request.action {
+            // The condition must see every write that was acknowledged at `global_quorum`.
+            if transaction.is_conditional() && region.needs_majority(request, execution.level) {
+                self.catch_up_with_majority().await?;
+            }
             return Ok(None);
         }
         if execution.level != Some(Consistency::Eventual) && !region.context().groups.is_alone() {
@@ -160,17 +165,21 @@ impl<'a> Guard<'a> {
             caught_up.map_err(late)??;
         }
         if execution.level == Some(Consistency::GlobalQuorum) {
-            // The request occupies a stream to each node of the other regions.
-            let _permit = Box::pin(execution.acquire(Queue::ForwardedRequests, 1)).await?;
-            let catching_up = Box::pin(region.catch_up_with_majority(scope));
-            if timeout_at(deadline, catching_up).await.is_err() {
-                let why = "a majority of regions did not tell what they have, or it did not arrive here";
-                return Err(execution.late(why));
-            }
+            self.catch_up_with_majority().await?;
         }
         let staleness = self.wait_for_staleness().await?;
         self.staleness = staleness.map(|staleness| (staleness, Instant::now()));
         Ok(None)
+    }
+
+    async fn catch_up_with_majority(&self) -> Result<(), RegionError> {
+        let execution = self.execution;
+        // The request occupies a stream to each node of the other regions.
+        let _permit = Box::pin(execution.acquire(Queue::ForwardedRequests, 1)).await?;
+        let catching_up = Box::pin(execution.region.catch_up_with_majority(execution.scope));
+        let why = "a majority of regions did not tell what they have, or it did not arrive here";
+        let caught_up = timeout_at(execution.deadline, catching_up).await;
+        caught_up.map_err(|_| execution.late(why))
     }
 
     /// Waits until what the session has seen is here; or names a region that can answer instead.
@@ -246,6 +255,9 @@ impl<'a> Guard<'a> {
     /// How old what is read may be, and who says so. What other regions are asked at the higher levels has no such age.
     fn staleness_bound(&self) -> Option<(Duration, &'static str)> {
         let request = self.execution.request;
+        if let Action::Read(Query::Barrier { .. }) = request.action {
+            return None;
+        }
         if let Some(bound) = request.staleness_max {
             return Some((bound, "Atoll-Max-Staleness-Ms"));
         }
@@ -306,7 +318,7 @@ impl<'a> Guard<'a> {
         let mut session = region.seen(scope, request.is_write())?;
         session.merge(&request.session);
         if let Answer::Written(written) = &answer {
-            if written.outcome.is_ok() && execution.level == Some(Consistency::GlobalQuorum) {
+            if written.outcome.is_ok() && region.needs_majority(request, execution.level) {
                 let replicating = Box::pin(region.wait_for_majority(scope));
                 if timeout_at(execution.deadline, replicating).await.is_err() {
                     return Err(RegionError::TimedOut {

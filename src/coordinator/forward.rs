@@ -12,7 +12,8 @@ use crate::context::errors::{Committed, RegionError};
 use crate::context::pools::{Permit, Queue};
 use crate::context::tracer::WriteTrace;
 use crate::context::views::Answer;
-use crate::coordinator::{Execution, LocalRegion, POLL, Response};
+use crate::coordinator::barrier::barrier;
+use crate::coordinator::{Answered, Execution, LocalRegion, POLL, Response};
 use crate::model::ids::{NodeId, PartitionId, RegionId};
 use crate::model::limits;
 use crate::model::partition_set::{PartitionScope, PartitionSet};
@@ -27,10 +28,15 @@ use crate::wire::requests::{PeerRequest, decode_answer};
 /// What the way there and back may take of the client's time.
 const WAY: Duration = Duration::from_millis(5);
 
+/// Longest optional wait for a forwarded write to be replicated back: well above the batch delay.
+const WRITE_BACK_TIMEOUT: Duration = Duration::from_secs(1);
+
 /// Who answers instead of this node.
 pub(super) enum Target {
     /// A region.
     Region(Way),
+    /// The region that alone decides: the namespace's home, or the region of a multipart upload.
+    Authority(Way),
     /// The node of this region that leads what is written. This one has waited for all that the client has seen.
     Leader,
     /// The nodes of this region that lead or hold what is asked for.
@@ -170,7 +176,12 @@ impl Execution<'_> {
             let is_stand_in = self.region.unfilled(self.scope).is_some();
             let is_ready = matches!(target, Target::Leader);
             let answered = match (target, self.scope) {
-                (Target::Region(way), _) => self.ask_elsewhere(&way, is_stand_in).await.map(Some),
+                (Target::Authority(way), _) if self.request.is_of_records() => {
+                    self.forward_to_authority(&way).await.map(Some)
+                }
+                (Target::Region(way) | Target::Authority(way), _) => {
+                    self.ask_elsewhere(&way, is_stand_in).await.map(Some)
+                }
                 (_, PartitionScope::Partition(partition)) => self.ask_holder(partition, is_ready).await,
                 (_, PartitionScope::All | PartitionScope::These(_)) => self.gather().await.map(Some),
             };
@@ -217,7 +228,76 @@ impl Execution<'_> {
             let waiting = region.wait_until_known(request, way.region, &answered.session, deadline);
             waiting.await?;
         }
+        if self.is_object_write() {
+            self.wait_for_write_back(&response).await?;
+        }
         Ok(response)
+    }
+
+    /// Forwards a request so that it is ordered with the other requests in this region. The
+    /// authority first waits for everything that this region has acknowledged (decision 0053).
+    async fn forward_to_authority(&self, way: &Way) -> Result<Response, RegionError> {
+        let key = self.request.partition_key().map(|(_, key)| key);
+        let local = barrier(&self.request.namespace, key, self.remaining());
+        let acknowledged = self.region.pass_barrier(local, self.admission).await?;
+        // Across partitions, a timestamp is covered only by heartbeats of its region. A listing
+        // therefore waits for this region alone, and does not depend on a third region being up.
+        let is_needed = |region| region != way.region && (key.is_some() || region == self.region.region());
+        let permit = self.acquire(Queue::ForwardedRequests, 1).await?;
+        let mut onward = self.onward();
+        for (region, stamp) in acknowledged.iter().filter(|(region, _)| is_needed(*region)) {
+            onward.session.note(region, stamp);
+        }
+        let response = self.region.execute_in(way, &onward, self.remaining()).await?;
+        drop(permit);
+        self.wait_for_write_back(&response).await?;
+        Ok(response)
+    }
+
+    fn is_object_write(&self) -> bool {
+        matches!(&self.request.action, Action::Write(transaction) if transaction.is_for_objects())
+    }
+
+    /// Waits until this region shows the outcome of a write that another region has decided.
+    ///
+    /// # Errors
+    /// Only for a successful object write, because its chunks are kept only if the row arrives.
+    /// In all other cases the response is valid without the wait.
+    async fn wait_for_write_back(&self, response: &Response) -> Result<(), RegionError> {
+        let Ok(Answered {
+            answer: Answer::Written(written),
+            session,
+            ..
+        }) = &response.result
+        else {
+            return Ok(());
+        };
+        let is_required = written.outcome.is_ok() && self.is_object_write();
+        let timeout = match is_required {
+            true => self.remaining(),
+            false => WRITE_BACK_TIMEOUT.min(self.remaining() / 2),
+        };
+        let key = self.request.partition_key().map(|(_, key)| key);
+        let local = Request {
+            session: [(response.region, session.stamp(response.region))]
+                .into_iter()
+                .collect(),
+            ..barrier(&self.request.namespace, key, timeout)
+        };
+        match self.region.pass_barrier(local, self.admission).await {
+            Err(error) if is_required => Err(RegionError::TimedOut {
+                reason: format!(
+                    "{} made the write, but the write has not reached this region yet ({error}): \
+                     read to find out when it has",
+                    response.region
+                ),
+                committed: Committed::Here {
+                    version: written.version(),
+                    session: self.region.session_text(session),
+                },
+            }),
+            _ => Ok(()),
+        }
     }
 
     /// The other nodes of the region; where there are none, nobody else can be asked.
@@ -289,7 +369,7 @@ impl Execution<'_> {
         let (region, groups, is_write) = (self.region, self.groups()?, self.request.is_write());
         let asked = if !is_write && self.level == Some(Consistency::Eventual) {
             Asked::AsHolder
-        } else if is_ready && self.level != Some(Consistency::GlobalQuorum) {
+        } else if is_ready && !region.needs_majority(self.request, self.level) {
             Asked::ToWrite(partition)
         } else {
             // There it may have to wait: for the session, or for other regions.
@@ -384,7 +464,6 @@ fn answer_in(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::coordinator::Answered;
     use crate::model::change::ConflictPolicy;
     use crate::model::hlc::Hlc;
     use crate::model::idempotency::{Outcome, WriteResult};

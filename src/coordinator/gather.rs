@@ -166,6 +166,7 @@ fn join(one: Answer, other: Answer, limit: usize) -> Option<Answer> {
             one.extend(other);
             Answer::Digests(one)
         }
+        (Answer::Barrier, Answer::Barrier) => Answer::Barrier,
         _ => return None,
     })
 }

@@ -30,7 +30,7 @@ use crate::model::mutation::{self, Mutation};
 use crate::model::namespace::{NamespaceChange, NamespaceConfiguration, Takeover};
 use crate::model::partition_set::PartitionScope;
 use crate::model::placement::SYSTEM_PARTITION;
-use crate::model::record::Version;
+use crate::model::record::{RecordId, Version};
 use crate::model::request::{
     Action, Operation, Precondition, Request, Transaction, WriteRefusal, WriteRequest,
 };
@@ -92,13 +92,15 @@ impl LocalRegion {
     }
 
     /// Configures a namespace; the configuration replicates like data.
+    ///
+    /// Returns `None` if a change to a bucket lost a race with another change and must be repeated.
     pub(super) async fn configure_namespace(
         &self,
         namespace: &Namespace,
         change: &NamespaceChange,
         idempotency: Option<Idempotency>,
         admission: &Admission,
-    ) -> Result<NamespaceConfiguration, RegionError> {
+    ) -> Result<Option<NamespaceConfiguration>, RegionError> {
         let tags = self.configuration_tags(namespace).await?;
         let current = self.parts.context.namespaces.get(namespace);
         let mut wanted = change.applied_to(current.clone()).map_err(refused)?;
@@ -122,32 +124,22 @@ impl LocalRegion {
         }
         // What was decided by others, or is still relied on, is not replaced but overruled: the ledger tells.
         let overrules = change.is_forced && (is_moving || elsewhere.is_some());
-        wanted.takeover = match current.home_region {
-            _ if !is_moving => current.takeover,
-            from if change.is_forced => {
-                tracing::warn!(
-                    %own, %namespace, ?from, to = ?wanted.home_region,
-                    "home region moved by force: what the old one has acknowledged and not shipped is not waited for"
-                );
-                None
-            }
-            // What the last home had is still needed, also if there was none for a while.
-            None => match current.takeover {
-                Some(last) if last.needs.is_none() => return Err(unfinished(last.from)),
-                last => last,
-            },
-            Some(_) => Some(Takeover {
-                from: own,
-                needs: None,
-            }),
-        };
+        wanted.takeover = self.takeover_after(namespace, &current, &wanted, change.is_forced)?;
         // Of the home only what is new is written: what another region changes at the same time stays.
         let says_home = is_moving || wanted.writes_at_home != current.writes_at_home;
-        let writes: Vec<WriteRequest> = settings_to_write(change, &wanted, says_home)
+        let mut writes: Vec<WriteRequest> = settings_to_write(change, &wanted, says_home)
             .map(|setting| Self::setting_write(namespace, &setting, &tags, overrules.then(Vec::new)))
             .collect();
+        if change.claims_global_name {
+            writes.push(self.claim_global_name(namespace).await?);
+        }
         if !writes.is_empty() {
-            self.store_settings(writes, idempotency, admission).await?;
+            // An idempotency key would replay the conflict.
+            let can_repeat = change.bucket.is_some() && idempotency.is_none();
+            match self.store_settings(writes, idempotency, admission).await {
+                Err(RegionError::Conflict(_)) if can_repeat => return Ok(None),
+                stored => stored?,
+            }
         }
         if let Some(deleted) = current.bucket.filter(|_| wanted.bucket.is_none()) {
             self.check_deleted(namespace, deleted, admission).await?;
@@ -160,7 +152,55 @@ impl LocalRegion {
             let finished = self.finish_hand_over(namespace).await;
             finished.map_err(|error| begun(&error))?;
         }
-        Ok(self.parts.context.namespaces.get(namespace))
+        Ok(Some(self.parts.context.namespaces.get(namespace)))
+    }
+
+    /// Returns the state of the home's handover after a change from `current` to `wanted`.
+    fn takeover_after(
+        &self,
+        namespace: &Namespace,
+        current: &NamespaceConfiguration,
+        wanted: &NamespaceConfiguration,
+        is_forced: bool,
+    ) -> Result<Option<Takeover>, RegionError> {
+        let (own, last) = (self.region(), current.takeover.clone());
+        Ok(match current.home_region {
+            home if home == wanted.home_region => last,
+            from if is_forced => {
+                tracing::warn!(
+                    %own, %namespace, ?from, to = ?wanted.home_region,
+                    "home region moved by force: what the old one has acknowledged and not shipped is not waited for"
+                );
+                None
+            }
+            // The last home's writes are still needed, even if there was no home for a while.
+            None => match last {
+                Some(last) if last.needs.is_none() => return Err(unfinished(last.from)),
+                last => last,
+            },
+            Some(_) => Some(Takeover {
+                from: own,
+                needs: None,
+            }),
+        })
+    }
+
+    /// Returns a write that reserves a bucket's name among all tenants. Concurrent claims for one
+    /// name write the same record, so only one of them commits.
+    async fn claim_global_name(&self, bucket: &Namespace) -> Result<WriteRequest, RegionError> {
+        let record = namespace::name_claim_of(bucket);
+        let [tag] = self.system_tags(&[record.clone()]).await?;
+        if self
+            .context()
+            .namespaces
+            .bucket_named(bucket.plain_name())
+            .is_some()
+        {
+            return Err(RegionError::Conflict(
+                "the bucket name is taken: choose another name".to_owned(),
+            ));
+        }
+        Ok(system_write(record, b"{}".to_vec(), tag, None))
     }
 
     /// Refuses unless the region has all that its last home has written, also in partitions that this node does not hold. The next home
@@ -189,7 +229,7 @@ impl LocalRegion {
         Err(RegionError::Conflict(waiting.to_string()))
     }
 
-    async fn check_wanted(
+    pub(super) async fn check_wanted(
         &self,
         namespace: &Namespace,
         current: &NamespaceConfiguration,
@@ -259,16 +299,7 @@ impl LocalRegion {
     ) -> WriteRequest {
         let record = namespace::record_of(namespace, setting.setting());
         let tag = tags[setting.setting() as usize].clone();
-        let payload = namespace::encode(setting);
-        let content = Content {
-            content_type: "application/json".to_owned(),
-            payload: payload.into(),
-            expires_at: None,
-        };
-        // What was decided rests on the configuration that was read: nobody may have changed it meanwhile.
-        let precondition = tag.map_or(Precondition::Absent, |tag| Precondition::Matches(vec![tag]));
-        let operation = Operation::PutRegister { content, context };
-        WriteRequest::new(record.namespace, record.key, precondition, operation)
+        system_write(record, namespace::encode(setting), tag, context)
     }
 
     pub(super) async fn store_settings(
@@ -277,7 +308,11 @@ impl LocalRegion {
         idempotency: Option<Idempotency>,
         admission: &Admission,
     ) -> Result<(), RegionError> {
-        let transaction = Transaction { writes, idempotency };
+        let transaction = Transaction {
+            writes,
+            idempotency,
+            bucket: None,
+        };
         let request = Request {
             consistency: Some(Consistency::LocalQuorum),
             // Whoever configures it bounds the time.
@@ -368,15 +403,23 @@ impl LocalRegion {
     /// moment before the catalog knows of it.
     pub(super) async fn configuration_tags(&self, namespace: &Namespace) -> Result<SettingTags, RegionError> {
         let records = Setting::ALL.map(|setting| namespace::record_of(namespace, setting));
-        let partition = self.parts.context.home_partition(namespace);
+        self.system_tags(&records).await
+    }
+
+    /// Returns the entity tags of system records, once the catalog is at least as new as the tags.
+    async fn system_tags<const N: usize>(
+        &self,
+        records: &[RecordId; N],
+    ) -> Result<[Option<String>; N], RegionError> {
+        let partition = SYSTEM_PARTITION;
         // Another node of this region may have changed it.
         self.catch_up_with_region(PartitionScope::Partition(partition))
             .await?;
         let store = self.parts.context.store.as_ref();
         let rows = StoredRows { store, partition };
-        let tags_now = || -> Result<SettingTags, RegionError> {
-            let mut tags = SettingTags::default();
-            for (tag, record) in tags.iter_mut().zip(&records) {
+        let tags_now = || -> Result<[Option<String>; N], RegionError> {
+            let mut tags = [const { None }; N];
+            for (tag, record) in tags.iter_mut().zip(records) {
                 let row = rows.row(&record.clone().row())?;
                 *tag = row.and_then(|row| row.entity_tag(self.parts.context.clock.now()));
             }
@@ -419,6 +462,23 @@ impl LocalRegion {
             }
         }
     }
+}
+
+/// Builds a write of a system record that succeeds only if the record still has `tag`.
+fn system_write(
+    record: RecordId,
+    payload: Vec<u8>,
+    tag: Option<String>,
+    context: Option<Vec<Version>>,
+) -> WriteRequest {
+    let content = Content {
+        content_type: "application/json".to_owned(),
+        payload: payload.into(),
+        expires_at: None,
+    };
+    let precondition = tag.map_or(Precondition::Absent, |tag| Precondition::Matches(vec![tag]));
+    let operation = Operation::PutRegister { content, context };
+    WriteRequest::new(record.namespace, record.key, precondition, operation)
 }
 
 /// The settings that were given, and the home, if it is to be written.

@@ -300,6 +300,7 @@ pub(super) fn read(
                 is_cut: found.is_cut,
             }
         }
+        Query::Barrier { .. } => Answer::Barrier,
         Query::Digests => {
             let digest = |partition| {
                 let partitions = &context.partitions;

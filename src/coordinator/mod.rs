@@ -11,6 +11,7 @@
 
 mod access_keys;
 mod audit_head;
+mod barrier;
 mod buckets;
 mod chunks;
 mod consistency;
@@ -23,6 +24,7 @@ mod local_guarantees;
 mod nodes;
 mod peers;
 mod sessions;
+mod settings;
 mod usage;
 
 use std::time::Duration;
@@ -119,6 +121,24 @@ impl LocalRegion {
             deadline: begun + request.timeout,
         };
         execution.respond()
+    }
+
+    /// Returns whether a write at `level` is acknowledged only when a majority of regions has it.
+    ///
+    /// A conditional object write runs at `strong`, but keeps the durability of its bucket's level.
+    pub(crate) fn needs_majority(&self, request: &Request, level: Option<Consistency>) -> bool {
+        let Action::Write(transaction) = &request.action else {
+            return false;
+        };
+        let keeps_bucket_level = || {
+            let namespaces = &self.context().namespaces;
+            transaction.is_for_objects()
+                && transaction.is_conditional()
+                && namespaces.read(&request.namespace, |known| {
+                    known.default_consistency == Consistency::GlobalQuorum.name()
+                })
+        };
+        level == Some(Consistency::GlobalQuorum) || keeps_bucket_level()
     }
 
     /// The level that a request asks for, or else its namespace.
@@ -317,6 +337,7 @@ impl Execution<'_> {
         if let Query::Configuration(_)
         | Query::Namespaces(_)
         | Query::Digests
+        | Query::Barrier { .. }
         | Query::Objects(ObjectQuery::Version { .. }) = query
         {
             return local::read(self.region.context(), query, self.scope);
@@ -334,9 +355,9 @@ impl Execution<'_> {
         idempotency: Option<Idempotency>,
     ) -> Result<Answer, RegionError> {
         let namespace = &self.request.namespace;
-        let configuring = self
-            .region
-            .configure_namespace(namespace, change, idempotency, self.admission);
+        let configuring =
+            self.region
+                .change_settings(namespace, change, idempotency, self.deadline, self.admission);
         let configured = timeout_at(self.deadline, configuring).await;
         let configured = configured.map_err(|_| self.unknown_in_time())?;
         configured.map(Answer::Configuration)

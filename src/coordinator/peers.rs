@@ -27,6 +27,11 @@ impl AnswerPeers for LocalRegion {
             // However much there is to do.
             PeerRequest::Status => return Ok(encode_answer(&self.status())),
             PeerRequest::Digest => return Ok(encode_answer(&self.digest().await)),
+            PeerRequest::ConfirmSettings { change, timeout } => {
+                return Ok(encode_answer(
+                    &self.on_confirm_settings(&from, &change, timeout).await,
+                ));
+            }
             PeerRequest::Chunks(request) => return Ok(self.answer_about_chunks(&from, request).await),
         };
         let is_inside = from.region == self.region();

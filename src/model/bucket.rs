@@ -8,6 +8,7 @@ use serde::{Deserialize, Serialize};
 use crate::model::hlc::WallTime;
 use crate::model::ids::{Key, Namespace, SubKey};
 use crate::model::limits;
+use crate::model::object::upload_bucket;
 
 /// Whether a bucket keeps the versions that others have taken the place of.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -41,10 +42,16 @@ pub const BLOCK_PUBLIC_POLICY: &str = "BlockPublicPolicy";
 pub const RESTRICT_PUBLIC_BUCKETS: &str = "RestrictPublicBuckets";
 /// The name of the document that says when its objects end: see [`Rule`](crate::model::lifecycle::Rule).
 pub const LIFECYCLE: &str = "lifecycle";
+/// Name of the document that holds the bucket's tags.
+pub const TAGS: &str = "tags";
 
 /// How a bucket is configured. Persisted as JSON.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Bucket {
+    /// Random number that distinguishes this bucket from earlier buckets with the same name.
+    pub id: u64,
+    /// Number of changes to the settings since the bucket was created.
+    pub changes: u64,
     pub created: WallTime,
     pub versioning: Versioning,
     pub owner: String,
@@ -52,7 +59,36 @@ pub struct Bucket {
     pub documents: BTreeMap<String, String>,
 }
 
+/// Identifies one state of the settings of one bucket (decision 0054).
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct BucketRevision {
+    id: u64,
+    changes: u64,
+}
+
+impl BucketRevision {
+    /// Returns whether `known` is a different bucket, no bucket, or a later revision.
+    #[must_use]
+    pub fn is_superseded_by(self, known: Option<&Bucket>) -> bool {
+        known.is_none_or(|known| known.id != self.id || known.changes > self.changes)
+    }
+}
+
 impl Bucket {
+    #[must_use]
+    pub fn revision(&self) -> BucketRevision {
+        BucketRevision {
+            id: self.id,
+            changes: self.changes,
+        }
+    }
+
+    /// Returns whether a multipart upload was created in another bucket with the same name.
+    #[must_use]
+    pub fn is_foreign_upload(&self, upload: &str) -> bool {
+        upload_bucket(upload).is_some_and(|id| id != self.id)
+    }
+
     /// Whether access control lists count.
     #[must_use]
     pub fn takes_acls(&self) -> bool {
@@ -112,6 +148,7 @@ impl BucketChange {
                 Some(current),
             ) => {
                 let mut bucket = current.clone();
+                bucket.changes = bucket.changes.saturating_add(1);
                 bucket.versioning = versioning.unwrap_or(bucket.versioning);
                 for (name, text) in documents {
                     match text {

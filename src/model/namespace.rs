@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
-use crate::model::bucket::{Bucket, BucketChange, BucketRefusal};
+use crate::model::bucket::{self, Bucket, BucketChange, BucketRefusal};
 use crate::model::change::ConflictPolicy;
 use crate::model::ids::{PartitionId, RegionId};
 use crate::model::limits;
@@ -44,9 +44,52 @@ pub struct NamespaceChange {
     /// The home region is lost for good: move the home without it. What it had acknowledged at `strong` and not shipped
     /// is not seen by the new one.
     pub is_forced: bool,
+    /// The new bucket's name must be unique among all tenants.
+    pub claims_global_name: bool,
+}
+
+/// Regions that must enforce a settings change before it is acknowledged (decision 0054).
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Propagation {
+    /// Best effort: unreachable regions receive the change later.
+    Reachable,
+    /// All regions. If a region is unreachable, the request fails but the change stays in force
+    /// in the other regions, so that access can be restricted during an outage.
+    All,
+    /// All regions, and nothing changes unless all are reachable. For settings that promise
+    /// clients that data is retained.
+    AllOrNothing,
 }
 
 impl NamespaceChange {
+    /// Returns how far this change must propagate, given the `current` configuration.
+    #[must_use]
+    pub fn propagation(&self, current: &NamespaceConfiguration) -> Propagation {
+        let (sets_versioning, sets_rules) = match self.bucket.as_deref() {
+            Some(BucketChange::Change {
+                versioning,
+                documents,
+            }) => (
+                versioning.is_some(),
+                documents.keys().any(|name| name != bucket::TAGS),
+            ),
+            _ => (false, false),
+        };
+        // A repeated `siblings` counts, because the first attempt may have been left unconfirmed.
+        let sets_policy = self
+            .conflict_policy
+            .is_some_and(|policy| policy != current.conflict_policy || policy == ConflictPolicy::Siblings);
+        if self.is_forced {
+            Propagation::Reachable
+        } else if sets_versioning || sets_policy {
+            Propagation::AllOrNothing
+        } else if sets_rules {
+            Propagation::All
+        } else {
+            Propagation::Reachable
+        }
+    }
+
     /// A configuration with the change made.
     ///
     /// # Errors

@@ -190,15 +190,20 @@ pub struct ObjectTags {
 pub enum ObjectValue {
     Version(Arc<ObjectVersion>),
     Tags(ObjectTags),
+    /// The `null` version was deleted. Beats older concurrent writes (decision 0055).
+    Tombstone {
+        /// Timestamp of the version that a lifecycle rule expired, or `None` for a client's delete.
+        expired: Option<Version>,
+    },
 }
 
 impl ObjectValue {
-    /// None of tags.
+    /// Returns `None` for tags and tombstones.
     #[must_use]
     pub fn version(&self) -> Option<&Arc<ObjectVersion>> {
         match self {
             Self::Version(version) => Some(version),
-            Self::Tags(_) => None,
+            Self::Tags(_) | Self::Tombstone { .. } => None,
         }
     }
 
@@ -208,6 +213,7 @@ impl ObjectValue {
         match self {
             Self::Version(version) => version.size_bytes(),
             Self::Tags(tags) => pair_bytes(&tags.tags) + 64,
+            Self::Tombstone { .. } => 64,
         }
     }
 }
@@ -319,6 +325,18 @@ pub fn upload_part(upload: &str, number: u32) -> Option<SubKey> {
 pub fn parse_upload_part(part: &SubKey) -> Option<(&str, u32)> {
     let (upload, number) = part.as_str().rsplit_once('/')?;
     Some((upload, number.parse().ok()?))
+}
+
+/// Builds an upload ID that sorts by creation time and names the bucket's ID and the region.
+#[must_use]
+pub fn upload_id(now_ms: u64, random: u64, bucket: u64, region: RegionId) -> String {
+    format!("{now_ms:012x}{random:016x}{bucket:016x}-{region}")
+}
+
+/// Returns the ID of the bucket in which an upload was created.
+#[must_use]
+pub fn upload_bucket(upload: &str) -> Option<u64> {
+    u64::from_str_radix(upload.get(28..44)?, 16).ok()
 }
 
 /// The region in which an upload was begun, and which keeps its records: the id ends with its name, behind the first `-`.

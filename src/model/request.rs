@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 use crate::model::access::{Principal, Resource};
 use crate::model::bucket::ObjectQuery;
 use crate::model::idempotency::Idempotency;
-use crate::model::ids::{Namespace, NodeId, PartitionCount, RegionId};
+use crate::model::ids::{Key, Namespace, NodeId, PartitionCount, RegionId};
 use crate::model::limits;
 use crate::model::namespace::NamespaceChange;
 use crate::model::partition_set::{PartitionScope, PartitionSet};
@@ -101,7 +101,10 @@ impl Request {
         match &self.action {
             Action::Write(_) | Action::Get(_) => true,
             Action::Read(query) => {
-                matches!(query, Query::Parts(..) | Query::Keys { .. } | Query::Objects(_))
+                matches!(
+                    query,
+                    Query::Parts(..) | Query::Keys { .. } | Query::Objects(_) | Query::Barrier { .. }
+                )
             }
             Action::Configure(..) => false,
         }
@@ -126,7 +129,11 @@ impl Request {
                 namespace,
                 Some(prefix.as_str()),
             )),
-            Action::Read(Query::Configuration(namespace) | Query::Namespaces(Some(namespace))) => {
+            Action::Read(
+                Query::Configuration(namespace)
+                | Query::Namespaces(Some(namespace))
+                | Query::Barrier { namespace, .. },
+            ) => {
                 let permission = self.as_asked(Permission::GetNamespace);
                 Some(Asked::of(permission, namespace, None))
             }
@@ -170,36 +177,43 @@ impl Request {
         asked.filter(|asked| asked.role() >= own.role()).unwrap_or(own)
     }
 
-    /// Which of so many partitions it is about.
-    ///
-    /// # Panics
-    /// When a transaction has no write.
+    /// Returns the namespace and key that select the partition, if the request has a single one.
+    #[must_use]
+    pub fn partition_key(&self) -> Option<(&Namespace, &Key)> {
+        match &self.action {
+            Action::Write(transaction) => {
+                let first = transaction.writes.first()?;
+                Some((&first.namespace, &first.key))
+            }
+            Action::Get(RowId { record, .. }) | Action::Read(Query::Parts(record, _)) => {
+                Some((&record.namespace, &record.key))
+            }
+            Action::Read(Query::Objects(query)) => Some((query.bucket(), query.key()?)),
+            Action::Read(Query::Barrier { namespace, key }) => Some((namespace, key.as_ref()?)),
+            Action::Configure(..)
+            | Action::Read(
+                Query::Configuration(_)
+                | Query::Keys { .. }
+                | Query::Namespaces(_)
+                | Query::Conflicts { .. }
+                | Query::Digests,
+            ) => None,
+        }
+    }
+
+    /// Returns the partitions that the request touches, out of `count`.
     #[must_use]
     pub fn scope(&self, count: PartitionCount) -> PartitionScope {
-        let everywhere = || {
-            let part = self.origin.part;
-            part.map_or(PartitionScope::All, PartitionScope::These)
-        };
-        let (namespace, key) = match &self.action {
-            Action::Write(transaction) => {
-                let first = transaction.writes.first().expect("a transaction has a write");
-                (&first.namespace, &first.key)
-            }
-            Action::Get(row) => (&row.record.namespace, &row.record.key),
-            Action::Read(Query::Parts(record, _)) => (&record.namespace, &record.key),
-            Action::Read(Query::Objects(query)) => match query.key() {
-                Some(key) => (query.bucket(), key),
-                None => return everywhere(),
-            },
-            // Each node has all of it.
-            Action::Configure(..) | Action::Read(Query::Configuration(_)) => {
-                return PartitionScope::Partition(SYSTEM_PARTITION);
-            }
-            Action::Read(
-                Query::Keys { .. } | Query::Namespaces(_) | Query::Conflicts { .. } | Query::Digests,
-            ) => return everywhere(),
-        };
-        PartitionScope::Partition(partition_of(namespace, key, count))
+        if let Action::Configure(..) | Action::Read(Query::Configuration(_)) = self.action {
+            return PartitionScope::Partition(SYSTEM_PARTITION);
+        }
+        match self.partition_key() {
+            Some((namespace, key)) => PartitionScope::Partition(partition_of(namespace, key, count)),
+            None => self
+                .origin
+                .part
+                .map_or(PartitionScope::All, PartitionScope::These),
+        }
     }
 }
 
@@ -249,6 +263,13 @@ pub enum Query {
     Digests,
     /// Objects of a bucket.
     Objects(ObjectQuery),
+    /// Reads no data, but waits like any other read and returns a session token.
+    Barrier {
+        /// Namespace of `key`.
+        namespace: Namespace,
+        /// Selects one partition. `None` selects all partitions.
+        key: Option<Key>,
+    },
 }
 
 /// Which part of a listing is asked for.

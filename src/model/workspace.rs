@@ -301,7 +301,7 @@ impl<'a, S: RowSource> Workspace<'a, S> {
         source: Option<Row>,
         vectors: &rows::JoinedVectors<'_>,
     ) -> Result<(), ApplyError<S::Error>> {
-        let (after, losers) = rows::join(id.record.record_type, stored.clone(), source, vectors)?;
+        let (after, losers) = rows::join(&id, stored.clone(), source, vectors)?;
         self.summarise(&id, RowBefore::of(stored.as_ref()), after.as_ref())?;
         self.note_losers(&id, losers);
         let before = stored;

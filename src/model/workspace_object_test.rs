@@ -57,6 +57,36 @@ pub(super) fn upload(set: &[u32], remove: &[u32]) -> WriteRequest {
     })
 }
 
+fn has_only_a_tombstone(region: &Region) -> bool {
+    region.tables.rows.len() == 1 && region.tables.summaries.is_empty()
+}
+
+#[test]
+fn an_expiration_beats_only_concurrent_writes_older_than_the_expired_version() {
+    for (is_newer, etag) in [(false, None), (true, Some("concurrent"))] {
+        let (mut region, null) = (Region::new(), null_version());
+        let expired = region.one(put("expired", false)).unwrap().version.unwrap();
+        let tombstone = region.one(expire(&null, expired, true, false)).unwrap();
+        let hlc = if is_newer {
+            expired.hlc.0 + 5
+        } else {
+            expired.hlc.0 - 5
+        };
+        assert!(tombstone.version.unwrap().hlc.0 > hlc);
+        let value = ObjectValue::Version(Arc::new(ObjectVersion {
+            etag: "concurrent".to_owned(),
+            ..ObjectVersion::default()
+        }));
+        let (record, delta) = (record(RecordType::Object), Delta::ObjectPut { part: null, value });
+        region.receive("eu", hlc, vec![Change { record, delta }]);
+        let shown = match region.summary(RecordType::Object) {
+            Some(Summary::Object(shown)) => Some(shown.etag.as_str()),
+            _ => None,
+        };
+        assert_eq!(shown, etag);
+    }
+}
+
 #[test]
 fn preconditions_are_about_the_current_version_which_a_delete_marker_hides() {
     let absent = |etag| when(Precondition::Absent, put(etag, true));
@@ -111,9 +141,9 @@ fn a_version_goes_with_what_was_said_of_it_and_says_whether_it_was_a_delete_mark
     let written = region.one(put("a", false)).unwrap().version.unwrap();
     assert_eq!(region.effect(tag(&null, written, "x")), counted(1, 0));
     assert_eq!(region.effect(share(&null, written, "x")), counted(1, 0));
-    assert_eq!(region.effect(remove(&null)), counted(0, 3));
+    assert_eq!(region.effect(remove(&null)), counted(1, 2));
     assert_eq!(region.effect(tag(&null, written, "x")), counted(0, 0));
-    assert!(region.tables.rows.is_empty() && region.tables.summaries.is_empty());
+    assert!(has_only_a_tombstone(&region));
 }
 
 #[test]
@@ -122,8 +152,8 @@ fn what_expires_goes_where_no_versions_are_kept_unless_it_was_written_anew() {
     let first = region.one(put("a", false)).unwrap().version.unwrap();
     let again = region.one(put("a", false)).unwrap().version.unwrap();
     assert_eq!(region.effect(expire(&null, first, true, false)), counted(0, 0));
-    assert_eq!(region.effect(expire(&null, again, true, false)), counted(0, 1));
-    assert!(region.tables.rows.is_empty() && region.tables.summaries.is_empty());
+    assert_eq!(region.effect(expire(&null, again, true, false)), counted(1, 0));
+    assert!(has_only_a_tombstone(&region));
 
     // Versions were kept once. They do not come to light.
     region.one(put("old", true)).unwrap();
@@ -234,6 +264,10 @@ fn where_all_bytes_are_used_up_uploads_are_finished_and_objects_deleted() {
         let decided = preparation.execute_all(&mut workspace, writes, used_up.as_slice());
         decided.unwrap().is_ok()
     };
+    assert!(
+        is_made(&[remove(&null_version())]),
+        "an unknown key needs no room"
+    );
     assert!(!is_made(&[add_part(3)]));
     assert!(is_made(&finish), "its bytes were counted as those of parts");
     assert!(is_made(&[put("", true)]) && !is_made(&[put("a", true)]));

@@ -20,7 +20,7 @@ use crate::model::policy::{Permission, RequestContext};
 use crate::model::request::{Action, Operation, Precondition, Query, Request, Transaction, WriteRequest};
 use crate::node::NodePorts;
 use crate::node::kit::{ports_on, start, surface};
-use crate::node::objects_test_kit::{Site, ask, stop, two_of_three_regions, two_regions};
+use crate::node::objects_test_kit::{Site, TIMEOUT, ask, stop, two_of_three_regions, two_regions};
 use crate::transport::test_cluster::Cluster;
 
 const REGIONS: &str = "
@@ -50,6 +50,7 @@ async fn configure(
 async fn write(region: &LocalRegion, operation: Operation) {
     let key = Key::new("a/b").unwrap();
     let transaction = Transaction {
+        bucket: None,
         writes: vec![WriteRequest::new(photos(), key, Precondition::None, operation)],
         idempotency: None,
     };
@@ -89,6 +90,31 @@ async fn a_bucket_is_made_once_and_goes_only_when_it_is_empty() {
     assert!(region.buckets().is_empty());
     let gone = configure(region, Some("us"), BucketChange::Delete).await;
     assert!(matches!(gone, Err(RegionError::NotFound(_))), "{gone:?}");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn only_one_of_several_concurrent_tenants_gets_a_global_name() {
+    let certificates = Cluster::new("dev");
+    let sites = two_regions(&certificates).await;
+    let creating = sites.iter().enumerate().map(async |(tenant, site)| {
+        let change = NamespaceChange {
+            home_region: Some(Some(site.node.region().region())),
+            bucket: Some(Box::new(BucketChange::Create(Bucket::default()))),
+            claims_global_name: true,
+            ..NamespaceChange::default()
+        };
+        let bucket = format!("tenant{tenant}/shared").parse().unwrap();
+        let request = Request {
+            principal: Principal::Operator,
+            timeout: TIMEOUT,
+            ..Request::new(bucket, Action::Configure(change, None))
+        };
+        site.node.region().ask(&request).await
+    });
+    let results = futures_util::future::join_all(creating).await;
+    let created = results.iter().filter(|result| result.is_ok());
+    assert_eq!(created.count(), 1, "{results:?}");
+    stop(sites).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -37,6 +37,8 @@ mod restart_test;
 #[cfg(test)]
 mod scrub_test;
 mod servers;
+#[cfg(test)]
+mod stale_state_test;
 mod start;
 mod start_error;
 mod telemetry;

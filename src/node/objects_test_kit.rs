@@ -227,12 +227,20 @@ pub(super) async fn two_of_three_regions(certificates: &Cluster) -> Vec<Site> {
     start_two_of(&REGIONS.replace("region = [", third), certificates).await
 }
 
+/// Like [`two_regions`], but a busy link delays commits, so forwarded requests overtake them.
+/// `eu` has a fourth node, which means that its nodes do not hold every partition.
+pub(super) async fn two_lagging_regions(certificates: &Cluster) -> Vec<Site> {
+    let fourth = "{ id = 'eu-4', http = 'f:1', quic = 'f:2' },\n    ] },";
+    let regions = REGIONS.replace("    ] },", fourth) + "[replication]\nbatch_delay_ms = 150";
+    start_two_of(&regions, certificates).await
+}
+
 async fn start_two_of(regions: &str, certificates: &Cluster) -> Vec<Site> {
     let cluster = ClusterConfig::parse("regions.toml", regions).unwrap();
     let addresses = Addresses::default();
-    let names = [("eu", "eu-1"), ("eu", "eu-2"), ("eu", "eu-3"), ("us", "us-1")];
-    let starting = names.map(|(region, node)| {
-        let quic = certificates.bind(region, node);
+    let names = ["eu-1", "eu-2", "eu-3", "eu-4", "us-1"].into_iter();
+    let starting = names.filter(|node| regions.contains(node)).map(|node| {
+        let quic = certificates.bind(&node[..2], node);
         let address = quic.local_address().to_string();
         addresses.lock().unwrap().insert(node.parse().unwrap(), address);
         Site::start(&cluster, node, ports_among(&Arc::default(), &quic, &addresses))

@@ -12,13 +12,12 @@ use crate::context::chunk_sweeps::InDoubt;
 use crate::context::errors::{Committed, RegionError};
 use crate::context::peer_region::{PeerRegion, majority};
 use crate::context::views::Answer;
-use crate::coordinator::{ChunkSource, Response};
-use crate::model::bucket::ObjectQuery;
+use crate::coordinator::ChunkSource;
 use crate::model::ids::{Key, Namespace, PartitionId};
 use crate::model::limits;
 use crate::model::object::{ChunkId, ObjectVersion};
-use crate::model::request::{Action, Operation, Query, Request, Transaction};
-use crate::model::session::{Consistency, SessionToken};
+use crate::model::request::{Action, Operation, Request};
+use crate::model::session::Consistency;
 use crate::objects::Objects;
 use crate::ports::clock::Clock as _;
 
@@ -149,69 +148,30 @@ impl Objects {
         }
         let deadline = Instant::now() + request.timeout;
         let response = self.region.execute(&request, admission).await;
-        let Response {
-            region,
-            level,
-            result,
-            ..
-        } = response;
-        let answered = result?;
+        let answered = response.result?;
         let (Action::Write(transaction), Answer::Written(written)) = (&request.action, &answered.answer)
         else {
             return Ok(answered.answer);
         };
-        let (mut settled, is_written) = (Ok(()), written.outcome.is_ok());
-        // Boxed, here and below: most requests need no room for it.
-        if is_written && region != self.region.region() {
-            let seen = [(region, answered.session.stamp(region))].into_iter().collect();
-            let waiting = self.wait_until_here(transaction, seen, deadline, admission);
-            settled = Box::pin(waiting).await;
+        if written.outcome.is_err() || !self.region.needs_majority(&request, response.level) {
+            return Ok(answered.answer);
         }
-        if is_written && settled.is_ok() && level == Some(Consistency::GlobalQuorum) {
-            for write in &transaction.writes {
-                if let Operation::PutObject { version, .. } = &write.operation
-                    && settled.is_ok()
-                {
-                    let partition = self.partition(&write.namespace, &write.key);
-                    settled = Box::pin(self.wait_for_bytes(partition, version, deadline)).await;
-                }
-            }
+        for write in &transaction.writes {
+            let Operation::PutObject { version, .. } = &write.operation else {
+                continue;
+            };
+            let partition = self.partition(&write.namespace, &write.key);
+            // Boxed, because most requests do not need this large future.
+            let replicated = Box::pin(self.wait_for_bytes(partition, version, deadline)).await;
+            replicated.map_err(|reason| RegionError::TimedOut {
+                reason,
+                committed: Committed::Here {
+                    version: written.version(),
+                    session: self.region.session_text(&answered.session),
+                },
+            })?;
         }
-        settled.map_err(|reason| RegionError::TimedOut {
-            reason,
-            committed: Committed::Here {
-                version: written.version(),
-                session: self.region.session_text(&answered.session),
-            },
-        })?;
         Ok(answered.answer)
-    }
-
-    /// Waits until this region shows what another one has written for it. Then it also has the references that keep the bytes.
-    async fn wait_until_here(
-        &self,
-        transaction: &Transaction,
-        seen: SessionToken,
-        deadline: Instant,
-        admission: &Admission,
-    ) -> Result<(), String> {
-        let write = &transaction.writes[0];
-        let query = ObjectQuery::Version {
-            bucket: write.namespace.clone(),
-            key: write.key.clone(),
-            id: None,
-        };
-        let look = Request {
-            consistency: Some(Consistency::LocalQuorum),
-            session: seen,
-            timeout: deadline.saturating_duration_since(Instant::now()),
-            // In the name of the store: whoever writes may not be allowed to read.
-            ..Request::new(write.namespace.clone(), Action::Read(Query::Objects(query)))
-        };
-        let looked = self.region.execute(&look, admission).await.result;
-        looked.map(drop).map_err(|error| {
-            format!("another region has made the write, but it has not come back to this one ({error}): read to find out when it has")
-        })
     }
 
     /// Waits until a version that was written before has the bytes where the level of its bucket promises them, as [`Self::execute`] does for whoever

@@ -13,7 +13,7 @@ use tokio::time::sleep;
 
 use crate::context::errors::RegionError;
 use crate::context::views::{Answer, ListedObject, ObjectPage};
-use crate::model::bucket::{self, Listed, ObjectListing, ObjectPlace, ObjectQuery, Versioning};
+use crate::model::bucket::{self, Bucket, Listed, ObjectListing, ObjectPlace, ObjectQuery, Versioning};
 use crate::model::hlc::WallTime;
 use crate::model::ids::{Key, Namespace};
 use crate::model::lifecycle::{Candidate, Ended, Passed, Rule, is_upload_over, prefix_of};
@@ -31,6 +31,9 @@ use crate::ports::clock::Clock as _;
 const INTERVAL: Duration = Duration::from_millis(limits::LIFECYCLE_INTERVAL_MS);
 /// Parts of an upload that are removed with one write, with what the object would have been.
 const REMOVED_PARTS_MAX: usize = limits::OPERATIONS_PER_REQUEST_MAX - 1;
+
+/// Time that other regions get to deliver their latest writes before a page is read.
+const CATCH_UP_TIMEOUT: Duration = Duration::from_millis(limits::REQUEST_TIMEOUT_MS_DEFAULT);
 
 /// Reads the rules of a bucket, which are written as its protocol has them; none where they cannot be read.
 pub(crate) type ReadRules = fn(&str) -> Option<Vec<Rule>>;
@@ -81,7 +84,10 @@ impl Walk {
 #[derive(Clone, Copy)]
 struct Terms<'a> {
     rules: &'a [Rule],
-    keeps_versions: bool,
+    /// Settings that the rules come from. `None` if the bucket was deleted.
+    settings: Option<&'a Bucket>,
+    /// The page reflects the writes of all regions, including changed tags and restored versions.
+    is_up_to_date: bool,
     now: WallTime,
 }
 
@@ -141,7 +147,7 @@ impl Objects {
         if !is_done_here || known.home_region.is_none() {
             return Ok(false);
         }
-        let settings = known.bucket.unwrap_or_default();
+        let settings = known.bucket.clone().unwrap_or_default();
         let rules = match settings.documents.get(bucket::LIFECYCLE) {
             Some(rules) => {
                 let unreadable = || RegionError::Internal("they cannot be read".to_owned());
@@ -156,19 +162,36 @@ impl Objects {
             true => Consistency::Strong,
             false => Consistency::LocalQuorum,
         };
+        let is_up_to_date = walk.is_at_objects && self.catch_up(&walk.bucket).await;
         let Answer::Objects(page) = self.ask(&walk.bucket, level, query, Some(led)).await? else {
             return Err(RegionError::unexpected());
         };
         let terms = Terms {
             rules: &rules,
-            keeps_versions: settings.versioning == Versioning::Enabled,
+            settings: known.bucket.as_deref(),
+            is_up_to_date,
             now,
         };
-        self.expire_page(walk, &page, terms).await?;
+        match self.expire_page(walk, &page, terms).await {
+            // The rules may be different now. The next pass starts over with the new ones.
+            Err(RegionError::BucketChanged) => return Ok(false),
+            expired => expired?,
+        }
         let has_more = page.next.is_some() || (!walk.is_at_objects && is_home && prefix.is_some());
         walk.is_at_objects |= page.next.is_none();
         walk.after = page.next;
         Ok(has_more)
+    }
+
+    /// Returns whether this region has received everything that the other regions acknowledged.
+    async fn catch_up(&self, bucket: &Namespace) -> bool {
+        let Ok(admission) = self.region.admit(0, None) else {
+            return false;
+        };
+        let catching_up = self
+            .region
+            .catch_up_with_all_regions(bucket, CATCH_UP_TIMEOUT, &admission);
+        catching_up.await.is_ok()
     }
 
     async fn expire_page(
@@ -194,10 +217,11 @@ impl Objects {
                         |begun: &Version| is_upload_over(terms.rules, key, begun.hlc.wall(), terms.now);
                     // Of those that have ended parts may be left.
                     if let Some(id) = &entry.place.id
-                        && begun.as_ref().is_none_or(is_over)
+                        && (begun.as_ref().is_none_or(is_over)
+                            || terms.settings.is_some_and(|bucket| bucket.is_foreign_upload(id)))
                         && self.ends_upload(&walk.bucket, id)
                     {
-                        expiring.push(self.expire_upload(&walk.bucket, key, id).boxed());
+                        expiring.push(self.expire_upload(&walk.bucket, key, id, terms).boxed());
                     }
                 }
                 ListedObject::CommonPrefix => {}
@@ -247,7 +271,16 @@ impl Objects {
         if version.is_delete_marker && !self.is_settled(bucket, &key, version.version) {
             return Ok(None);
         }
-        if terms.rules.iter().any(|rule| !rule.tags.is_empty()) {
+        // An unreachable region may have removed a tag, or made an old version current again.
+        let untagged = Candidate {
+            tags: Some(&[]),
+            ..candidate
+        };
+        let depends_on_tags = !untagged.is_over(terms.rules, terms.now);
+        if !terms.is_up_to_date && (depends_on_tags || candidate.replaced.is_some()) {
+            return Ok(None);
+        }
+        if depends_on_tags {
             let query = ObjectQuery::Version {
                 bucket: bucket.clone(),
                 key: key.clone(),
@@ -270,9 +303,13 @@ impl Objects {
             id: version.id.clone(),
             of: version.version,
             is_current: candidate.replaced.is_none(),
-            keeps_versions: terms.keeps_versions,
+            keeps_versions: terms
+                .settings
+                .is_some_and(|bucket| bucket.versioning == Versioning::Enabled),
         };
-        let has_ended = self.change(bucket, Consistency::Strong, key, expire).await?;
+        let has_ended = self
+            .change(bucket, Consistency::Strong, key, expire, terms)
+            .await?;
         Ok(has_ended.then(|| candidate.ended()))
     }
 
@@ -282,6 +319,7 @@ impl Objects {
         bucket: &Namespace,
         key: &str,
         id: &str,
+        terms: Terms<'_>,
     ) -> Result<Option<Ended>, RegionError> {
         let Ok(key) = Key::new(key) else { return Ok(None) };
         let (level, mut after, mut ended) = (Consistency::LocalQuorum, 0, None);
@@ -305,7 +343,7 @@ impl Objects {
                 set: Vec::new(),
                 remove: numbers.filter_map(|number| upload_part(id, number)).collect(),
             };
-            self.change(bucket, level, key.clone(), removal).await?;
+            self.change(bucket, level, key.clone(), removal, terms).await?;
             match found.next {
                 Some(next) => after = next,
                 None => return Ok(ended),
@@ -320,9 +358,13 @@ impl Objects {
         level: Consistency,
         key: Key,
         operation: Operation,
+        terms: Terms<'_>,
     ) -> Result<bool, RegionError> {
         let write = WriteRequest::new(bucket.clone(), key, Precondition::None, operation);
-        let write = Action::Write(Transaction::single(write));
+        let write = Action::Write(Transaction {
+            bucket: terms.settings.map(Bucket::revision),
+            ..Transaction::single(write)
+        });
         match self.ask(bucket, level, write, None).await? {
             Answer::Written(written) => Ok(written.version().is_some()),
             _ => Err(RegionError::unexpected()),

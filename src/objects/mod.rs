@@ -9,6 +9,7 @@
 //! Bytes are durable before a record refers to them, and stay for the grace time after the last one did (decision 0039). Must not know a
 //! protocol, nor what the bytes are.
 
+mod availability;
 mod execute;
 mod garbage;
 mod lifecycle;

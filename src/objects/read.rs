@@ -23,6 +23,7 @@ use crate::model::ids::{Key, Namespace, PartitionId};
 use crate::model::limits;
 use crate::model::object::{ChunkId, ChunkRef, ManifestRef, ObjectBytes, ObjectVersion};
 use crate::objects::Objects;
+use crate::objects::availability::chunks_unavailable;
 use crate::ports::chunks::ChunkPin;
 use crate::wire::manifest;
 
@@ -139,6 +140,7 @@ pub(super) struct Fetches(Mutex<BTreeMap<ChunkId, WeakShared<Fetch>>>);
 
 impl Objects {
     /// Opens some bytes of an object for reading. Returns when the first of them are here, so that an error can still be told.
+    /// Fails if any chunk in the range is stored only on unreachable nodes.
     pub(crate) async fn open(
         &self,
         bucket: &Namespace,
@@ -151,7 +153,7 @@ impl Objects {
         let pins = version.chunks().into_iter().map(|chunk| stored.pin(chunk));
         let pins = pins.collect();
         let partition = self.partition(bucket, key);
-        let pieces = match &version.bytes {
+        let [checked, pieces] = match &version.bytes {
             ObjectBytes::Inline(bytes) => {
                 return Ok(ObjectReader {
                     first: Some(part(bytes, &range)),
@@ -159,12 +161,17 @@ impl Objects {
                     _pins: pins,
                 });
             }
-            ObjectBytes::Chunks(chunks) => stream::iter(pieces(chunks, &range)).map(Ok).boxed(),
+            ObjectBytes::Chunks(chunks) => {
+                [(); 2].map(|()| stream::iter(pieces(chunks, &range)).map(Ok).boxed())
+            }
             ObjectBytes::Manifests(manifests) => {
                 admission.count_body(chunk_list_bytes(manifests, &range))?;
-                self.pieces_of(partition, manifests, &range)
+                [(); 2].map(|()| self.pieces_of(partition, manifests, &range))
             }
         };
+        // The first chunk needs no check, because it is read before this function returns.
+        let later = checked.skip(1).map(|piece| piece.map(|(chunk, _)| chunk.id));
+        self.check_available(partition, later.boxed(), admission).await?;
         let (objects, admission, mut previous) = (self.clone(), admission.clone(), None);
         let read = pieces.map(move |piece| {
             let (finished, next) = oneshot::channel();
@@ -295,9 +302,7 @@ async fn fetch_from_others(
         }
         return Ok(chunk.bytes().clone());
     }
-    Err(RegionError::unavailable(
-        "the bytes of the object have not come to this region yet, and no node that can be reached has them: try again later, or ask the region in which it was written",
-    ))
+    Err(chunks_unavailable())
 }
 
 #[cfg(test)]

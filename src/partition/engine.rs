@@ -311,6 +311,10 @@ impl PartitionEngine {
                 let _ = next.reply.send(Err(self.not_leader()));
                 continue;
             }
+            if self.context.namespaces.is_superseded(&next.transaction) {
+                let _ = next.reply.send(Err(RegionError::BucketChanged));
+                continue;
+            }
             waiting.writes.push(next);
         }
         if waiting.writes.is_empty() {

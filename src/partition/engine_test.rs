@@ -70,6 +70,7 @@ pub(crate) fn pending_write(
     let (reply, answer) = oneshot::channel();
     let write = PendingWrite {
         transaction: Transaction {
+            bucket: None,
             writes: vec![write; writes],
             idempotency: None,
         },

@@ -116,6 +116,15 @@ impl StoredSetting {
     }
 }
 
+/// Returns the system record that serializes the creation of buckets with one global name.
+#[must_use]
+pub fn name_claim_of(bucket: &Namespace) -> RecordId {
+    // The leading colon keeps the key from being read as a setting of a namespace.
+    let key = Key::new(&format!(":bucket-name:{}", bucket.plain_name()));
+    let key = key.expect("a bucket name is shorter than a key");
+    RecordId::new(Namespace::system(), RecordType::Register, key)
+}
+
 /// The home of a namespace.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct StoredHome {
@@ -235,6 +244,8 @@ mod tests {
         let bytes = StoredSetting::QuotaBytes { quota_bytes: None };
         let bucket = StoredSetting::Bucket {
             bucket: Some(Arc::new(Bucket {
+                id: 7,
+                changes: 2,
                 created: WallTime::from_millis(1),
                 versioning: Versioning::Enabled,
                 owner: "ada".into(),
@@ -253,7 +264,7 @@ mod tests {
             (level, r#"{"default_consistency":"strong"}"#),
             (
                 bucket,
-                r#"{"bucket":{"created":1000,"versioning":"enabled","owner":"ada","documents":{"cors":"<x/>"}}}"#,
+                r#"{"bucket":{"id":7,"changes":2,"created":1000,"versioning":"enabled","owner":"ada","documents":{"cors":"<x/>"}}}"#,
             ),
             (StoredSetting::Bucket { bucket: None }, r#"{"bucket":null}"#),
             (

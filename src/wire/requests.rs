@@ -4,6 +4,8 @@
 //! What is decoded here is done as if a client had asked for it: everything that the HTTP surface promises of a request is checked
 //! again, but that JSON texts are JSON. Where it comes from whoever receives it knows better than it says.
 
+use std::time::Duration;
+
 use bytes::Bytes;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -19,7 +21,7 @@ use crate::model::record::Version;
 use crate::model::request::{
     Action, Operation, PageRequest, Precondition, Query, Request, Transaction, WriteRequest,
 };
-use crate::model::session::Consistency;
+use crate::model::session::{Consistency, SessionToken};
 use crate::wire::codec::{self, DecodeError};
 
 const REQUEST_FORMAT: u8 = 1;
@@ -37,6 +39,13 @@ pub enum PeerRequest {
     Digest,
     /// What about these chunks of objects?
     Chunks(ChunkRequest),
+    /// Responds when the receiver enforces all namespace settings that a token covers.
+    ConfirmSettings {
+        /// Covers the change in the system partition.
+        change: SessionToken,
+        /// How long the receiver may wait.
+        timeout: Duration,
+    },
 }
 
 /// What one node asks another about the chunks on its disk.
@@ -67,7 +76,7 @@ impl PeerRequest {
         match &request {
             Self::Execute(request) => check_request(request)?,
             Self::Chunks(request) => check_chunks(request)?,
-            Self::Status | Self::Digest => {}
+            Self::Status | Self::Digest | Self::ConfirmSettings { .. } => {}
         }
         Ok(request)
     }
@@ -200,7 +209,7 @@ fn can_be_asked(query: &Query) -> bool {
         Query::Keys { prefix, page, .. } => prefix.len() <= limits::KEY_BYTES_MAX && is_page(page),
         Query::Conflicts { limit, .. } => (1..=limits::CONFLICTS_MAX).contains(limit),
         Query::Objects(query) => query.is_bounded(),
-        Query::Configuration(_) | Query::Namespaces(_) | Query::Digests => true,
+        Query::Configuration(_) | Query::Namespaces(_) | Query::Digests | Query::Barrier { .. } => true,
     }
 }
 

@@ -71,6 +71,7 @@ fn decoded(writes: Vec<WriteRequest>) -> Result<PeerRequest, DecodeError> {
         .first()
         .map_or_else(Namespace::system, |first| first.namespace.clone());
     let transaction = Transaction {
+        bucket: None,
         writes,
         idempotency: None,
     };
@@ -218,6 +219,7 @@ fn what_partitions_count_on_is_checked() {
     });
     assert!(decoded(settings.to_vec()).is_ok());
     let repeatable = Transaction {
+        bucket: None,
         writes: vec![reset],
         idempotency: Some(Idempotency {
             scope: IdempotencyScope {
@@ -328,6 +330,7 @@ fn the_largest_batch_fits_into_a_request_between_nodes() {
     writes.extend(vec![write(Operation::ResetCounter); 996 / 8]);
     writes[0].precondition = Precondition::Matches(vec!["x".repeat(tags)]);
     let transaction = Transaction {
+        bucket: None,
         writes,
         idempotency: None,
     };

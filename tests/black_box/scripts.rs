@@ -65,7 +65,7 @@ async fn a_setting_that_is_changed_leaves_the_others_also_those_changed_elsewher
         region.waits_for_link(peer, "paused").await;
     }
     put(ap, &["--home-region", "us-east", "--home-writes"]);
-    put(us, &["--conflict-policy", "siblings"]);
+    put(us, &["--conflict-policy", "siblings", "--force"]);
     put(eu, &["--default-consistency", "eventual"]);
     for (region, peer) in [(us, "eu-west"), (us, "ap-south"), (eu, "ap-south")] {
         region.resume(peer).await;

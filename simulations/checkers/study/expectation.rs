@@ -136,6 +136,10 @@ pub(crate) fn content<'a>(journal: &Journal<'a>, number: ChangeNumber) -> Option
 /// What a change of an object or upload left to be shown.
 pub(crate) fn object_value(journal: &Journal<'_>, number: ChangeNumber) -> Option<ObjectValue> {
     match journal.change(number).delta {
+        Delta::ObjectPut {
+            value: ObjectValue::Tombstone { .. },
+            ..
+        } => None,
         Delta::ObjectPut { value, .. } => Some(value.clone()),
         Delta::UploadPut { value, .. } => Some(ObjectValue::Version(value.clone())),
         _ => None,

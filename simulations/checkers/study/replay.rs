@@ -2,6 +2,7 @@
 //! the adds and versions that nothing applied so far had seen.
 
 use atoll::model::change::{ConflictPolicy, Delta, Replaces};
+use atoll::model::object::NULL_VERSION;
 
 use super::expectation::is_equal;
 use super::journal::{ChangeNumber, Journal, RecordNumber, RegionLogs, RowNumber};
@@ -197,13 +198,12 @@ pub(crate) fn replaces(journal: &Journal<'_>, change: ChangeNumber, earlier: Cha
 
 /// Whether a version is kept only while it ranks highest.
 pub(crate) fn is_lww(journal: &Journal<'_>, change: ChangeNumber) -> bool {
-    matches!(
-        journal.change(change).delta,
-        Delta::Register {
-            policy: ConflictPolicy::Lww,
-            ..
-        }
-    )
+    match journal.change(change).delta {
+        Delta::Register { policy, .. } => *policy == ConflictPolicy::Lww,
+        // Simulated buckets have no lifecycle rules, so every tombstone ranks by its own timestamp.
+        Delta::ObjectPut { part, .. } => part.as_str() == NULL_VERSION,
+        _ => false,
+    }
 }
 
 fn live_after(
@@ -222,7 +222,7 @@ fn live_after(
     live.sort_by_cached_key(|number| std::cmp::Reverse(journal.rank(*number)));
     let winner = live[0];
     match delta {
-        Delta::Register { .. } => {
+        _ if matches!(delta, Delta::Register { .. }) || is_lww(journal, change) => {
             let loses = |number: &ChangeNumber| *number != winner && is_lww(journal, *number);
             let (mut losers, live): (Vec<_>, Vec<_>) = live.into_iter().partition(loses);
             // Nobody misses what is there all the same.

@@ -63,6 +63,8 @@ impl Call {
     ) -> Result<(), RegionError> {
         let change = NamespaceChange {
             home_region: home.map(Some),
+            claims_global_name: self.api.settings.s3_global_names
+                && matches!(change, BucketChange::Create(_)),
             bucket: Some(Box::new(change)),
             ..NamespaceChange::default()
         };
@@ -117,6 +119,8 @@ pub(super) async fn create(
         .iter()
         .map(|location| (LOCATION.to_owned(), location.clone()));
     let mut bucket = Bucket {
+        id: region.context().entropy.next_u64(),
+        changes: 0,
         created: region.context().clock.now(),
         versioning: Versioning::Off,
         owner: owner_of(caller.principal),
@@ -130,8 +134,13 @@ pub(super) async fn create(
         .await;
     match made {
         Ok(()) => {}
-        Err(RegionError::Conflict(_)) => {
-            let there = call.open(name, RequestContext::default()).await?.settings;
+        Err(RegionError::Conflict(_)) if call.meant(name.clone(), &input.bucket) != name => {
+            return Err(taken());
+        }
+        Err(conflict @ RegionError::Conflict(_)) => {
+            // The conflicting bucket may not have reached this region yet.
+            let there = call.open(name, RequestContext::default()).await;
+            let there = there.map_err(|_| of_region(conflict))?.settings;
             if there.owner != bucket.owner {
                 return Err(taken());
             }

@@ -1,5 +1,7 @@
 //! Buckets over S3, and who may do what with them.
 
+use std::sync::Arc;
+
 use axum::body::Body;
 use bytes::Bytes;
 use futures_util::stream;
@@ -9,6 +11,7 @@ use crate::api::access_test::Guarded;
 use crate::api::s3::client_test::{Client, UNSIGNED, form, refused, send, send_signed, texts};
 use crate::api::test_client::Answer;
 use crate::model::limits;
+use crate::node::kit::ports_on;
 
 /// The list of what is to be deleted.
 const DELETE_K: &str = "<Delete><Object><Key>k</Key></Object></Delete>";
@@ -209,16 +212,20 @@ async fn a_key_signs_and_its_role_counts() {
     refused(&ask((id, new), "GET /photos/k").await, 403, "InvalidAccessKeyId");
 }
 
-/// A node that asks for keys, an admin's key, and these buckets, about which no other region has to be asked.
+/// A cluster in which no other region has to confirm bucket settings.
+const ONE_REGION: &str = "
+cluster = 'test'
+partitions = 2
+region = [{ id = 'us-east', node = [{ id = 'us-east-1', http = 'a:1', quic = 'a:2' }] }]
+";
+
+/// Starts a node that requires access keys and creates buckets. Also returns an admin's key.
 pub(super) async fn guarded_buckets(names: &[&str]) -> (Guarded, String) {
-    let guarded = Guarded::start(None).await;
+    let ports = ports_on(&Arc::default());
+    let guarded = Guarded::start_in(ONE_REGION, None, ports).await;
     let admin = guarded.key("role=admin").await;
     let key = admin.split_once('.').unwrap();
-    let home = r#"{"home_region": "us-east", "force": true}"#;
     for name in names {
-        let target = format!("PUT /v1/data/{name}");
-        let configured = guarded.send_body(&guarded.login, &target, &[], home).await;
-        configured.expect(200);
         let (node, target) = (&guarded.server.node, format!("PUT /{name}"));
         let made = send_signed(node, key, &target, &[], (UNSIGNED, "")).await;
         made.expect(200);

@@ -10,7 +10,7 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 use s3s::dto::Timestamp;
 use s3s::{S3Error, S3ErrorCode};
-use tokio::time::timeout;
+use tokio::time::{Instant, sleep, timeout};
 
 use crate::api::Api;
 use crate::api::access::Caller;
@@ -36,9 +36,12 @@ use crate::model::policy::RequestContext;
 use crate::model::request::{
     Action, Applied, Operation, Precondition, Query, Request, Transaction, WriteRefusal, WriteRequest,
 };
-use crate::model::session::SessionToken;
+use crate::model::session::{Consistency, SessionToken};
 use crate::model::trace::TraceContext;
 use crate::objects::{Destination, UploadKind};
+
+/// Pause before a write is repeated, so that changed bucket settings can reach this node.
+const SETTINGS_RETRY_DELAY: Duration = Duration::from_millis(20);
 
 /// What is known once the request was let through.
 pub(super) struct Asked {
@@ -75,6 +78,7 @@ pub(super) struct Call {
 }
 
 /// A bucket that is there.
+#[derive(Clone)]
 pub(super) struct OpenBucket {
     pub(super) name: Namespace,
     pub(super) settings: Arc<Bucket>,
@@ -84,6 +88,8 @@ pub(super) struct OpenBucket {
     pub(super) region: Option<RegionId>,
     /// What whoever answers must have seen.
     pub(super) seen: SessionToken,
+    /// Requests run in the bucket's home region, whatever the bucket's consistency level.
+    pub(super) at_home: bool,
 }
 
 impl OpenBucket {
@@ -104,6 +110,7 @@ impl OpenBucket {
     fn request(&self, action: Action) -> Request {
         Request {
             region: self.region,
+            consistency: self.at_home.then_some(Consistency::Strong),
             session: self.seen.clone(),
             ..Request::new(self.name.clone(), action)
         }
@@ -207,7 +214,12 @@ impl Call {
                 .read(&name, |known| known.bucket.clone())
         };
         let mut settings = look();
-        let may_be_old = !self.head.method.is_safe() && !region.context().groups.knows_configurations();
+        // Only reads at `eventual` must work without the other nodes of the region.
+        let needs_other_nodes = || {
+            !self.head.method.is_safe()
+                || region.namespace(&name).default_consistency != Consistency::Eventual.name()
+        };
+        let may_be_old = !region.context().groups.knows_configurations() && needs_other_nodes();
         if settings.is_none() || may_be_old {
             // Another node of this region may have made it a moment ago, or have had it keep versions before this one was started.
             let catching_up = region.catch_up_with_configuration(&name);
@@ -224,6 +236,7 @@ impl Call {
                 context,
                 region: None,
                 seen: SessionToken::default(),
+                at_home: false,
             }),
             None => Err(no_such_bucket()),
         }
@@ -238,7 +251,7 @@ impl Call {
     ) -> Result<Answer, RegionError> {
         let asked = self.asked();
         let request = Request {
-            consistency: None,
+            consistency: request.consistency.filter(|level| *level == Consistency::Strong),
             timeout: self.api.settings.write_timeout,
             trace: self.trace,
             principal: asked.caller.principal,
@@ -295,26 +308,59 @@ impl Call {
         key: &Key,
         writes: Vec<(Precondition, Operation)>,
     ) -> Result<Vec<Applied>, S3Error> {
-        let wants_it =
-            |condition: &Precondition| matches!(condition, Precondition::Exists | Precondition::Matches(_));
-        let wants_it = writes.iter().any(|(condition, _)| wants_it(condition));
-        let writes = writes.into_iter().map(|(condition, operation)| {
-            WriteRequest::new(bucket.name.clone(), key.clone(), condition, operation)
-        });
-        let transaction = Transaction {
-            writes: writes.collect(),
-            idempotency: None,
+        Ok(self.write_with_versioning(bucket, key, writes).await?.0)
+    }
+
+    /// Like [`Self::write`], and also returns the versioning state that the writes were made under.
+    ///
+    /// The settings in `bucket` may be outdated, because a request body can take hours. The writes
+    /// use the current settings, and are repeated if the partition has newer settings.
+    pub(super) async fn write_with_versioning(
+        &self,
+        bucket: &OpenBucket,
+        key: &Key,
+        writes: Vec<(Precondition, Operation)>,
+    ) -> Result<(Vec<Applied>, Versioning), S3Error> {
+        let deadline = Instant::now() + self.api.settings.write_timeout;
+        let namespaces = &self.api.region.context().namespaces;
+        let (answer, versioning) = loop {
+            let settings = namespaces.read(&bucket.name, |known| known.bucket.clone());
+            let settings = settings.filter(|settings| settings.id == bucket.settings.id);
+            let settings = settings.ok_or_else(no_such_bucket)?;
+            let requests = writes.iter().cloned().map(|(condition, operation)| {
+                let operation = operation.with_versioning(settings.versioning);
+                WriteRequest::new(bucket.name.clone(), key.clone(), condition, operation)
+            });
+            let request = bucket.request(Action::Write(Transaction {
+                writes: requests.collect(),
+                idempotency: None,
+                bucket: Some(settings.revision()),
+            }));
+            match self.execute(&bucket.context, request).await {
+                Err(RegionError::BucketChanged) if Instant::now() < deadline => {
+                    sleep(SETTINGS_RETRY_DELAY).await
+                }
+                answer => break (answer.map_err(of_region)?, settings.versioning),
+            }
         };
-        let request = bucket.request(Action::Write(transaction));
-        let answer = self.execute(&bucket.context, request).await;
-        let Answer::Written(written) = answer.map_err(of_region)? else {
+        let Answer::Written(written) = answer else {
             return Err(of_region(RegionError::unexpected()));
         };
-        written.outcome.map_err(|refused| match refused.refusal {
-            WriteRefusal::PreconditionFailed { current: None } if wants_it => no_such_key(),
-            WriteRefusal::PreconditionFailed { .. } => precondition_failed(),
-            refusal => of_region(RegionError::Conflict(refusal.to_string())),
-        })
+        let applied = written.outcome.map_err(|rejected| {
+            let condition = writes.get(rejected.position).map(|(condition, _)| condition);
+            match (rejected.refusal, condition) {
+                (
+                    WriteRefusal::PreconditionFailed { current: None },
+                    Some(Precondition::Exists | Precondition::Matches(_) | Precondition::CurrentIs(_)),
+                ) => no_such_key(),
+                (WriteRefusal::PreconditionFailed { .. }, Some(Precondition::CurrentIs(_))) => of_region(
+                    RegionError::unavailable("the object changed while it was being copied: try again"),
+                ),
+                (WriteRefusal::PreconditionFailed { .. }, _) => precondition_failed(),
+                (refusal, _) => of_region(RegionError::Conflict(refusal.to_string())),
+            }
+        })?;
+        Ok((applied, versioning))
     }
 }
 

@@ -216,16 +216,31 @@ pub(super) async fn complete(
     Ok(completed(call, input, etag, version_id, sums))
 }
 
-/// An upload that is to become an object.
-struct Ending<'a> {
-    id: &'a str,
-    begun: Begun,
-    parts: &'a [UploadPartView],
+/// An upload that is about to be completed or aborted.
+pub(super) struct Ending<'a> {
+    pub(super) id: &'a str,
+    pub(super) begun: Begun,
+    pub(super) parts: &'a [UploadPartView],
     /// Those that are removed with it: all that one write can.
-    rows: Vec<SubKey>,
+    pub(super) rows: Vec<SubKey>,
 }
 
 impl Ending<'_> {
+    /// Removes the upload in the region that could complete it, so that a completion cannot race.
+    pub(super) async fn abort(
+        mut self,
+        call: &Call,
+        bucket: &mut OpenBucket,
+        key: &Key,
+    ) -> Result<(), S3Error> {
+        if self.begun.1.etag == FOR_HOME {
+            self.leave_to_home(call, bucket, key).await?;
+            bucket.at_home = true;
+        }
+        let removed = call.write(bucket, key, self.removal()?.into()).await;
+        removed.map(drop).map_err(unless_marked)
+    }
+
     /// Writes the object where that is decided, and removes the upload with it.
     async fn write(
         mut self,

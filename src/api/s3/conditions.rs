@@ -63,6 +63,12 @@ impl Conditions {
         }
     }
 
+    pub(super) fn is_empty(&self) -> bool {
+        [&self.if_match, &self.if_none_match] == [&Precondition::None; 2]
+            && self.if_modified_since.is_none()
+            && self.if_unmodified_since.is_none()
+    }
+
     /// Evaluates the conditions in the order of RFC 9110, section 13.2.2.
     ///
     /// # Errors
@@ -110,7 +116,12 @@ impl Conditions {
             }
             _ => {}
         }
-        let found = call.version(bucket, key, id).await?;
+        // The home region decides all conditions, including those that need a read.
+        let home = OpenBucket {
+            at_home: true,
+            ..bucket.clone()
+        };
+        let found = call.version(&home, key, id).await?;
         match found.filter(|found| !found.version.is_delete_marker) {
             Some(found) => {
                 self.check(&found).map_err(|_| precondition_failed())?;

@@ -27,6 +27,7 @@ use crate::model::hlc::WallTime;
 use crate::model::ids::Key;
 use crate::model::limits;
 use crate::model::object::{ObjectBytes, ObjectVersion};
+use crate::model::request::Precondition;
 use crate::objects::{Destination, StoreFailure, Stored};
 use crate::ports::clock::Clock as _;
 
@@ -280,7 +281,14 @@ pub(super) async fn copy(
     }
     let list = acl::kept(call, &bucket, &key, &request.headers)?;
     let conditions = Conditions::of_target(call, &call.head.headers);
-    let condition = conditions.for_write(call, (&bucket, &key), None).await?;
+    let mut condition = conditions.for_write(call, (&bucket, &key), None).await?;
+    if condition == Precondition::None && source.is_at(&bucket, &key) && !source.is_by_id {
+        // The copy must not bring back the source after a concurrent write or delete.
+        condition = match Conditions::of_copy_source(call).is_empty() {
+            true => Precondition::CurrentIs(source.view.written),
+            false => Precondition::Matches(vec![source.view.version.etag.clone()]),
+        };
+    }
     let algorithm = changes.algorithm;
     let mut version = changes.applied_to(&source.view);
     version.headers.extend(list);

@@ -42,7 +42,7 @@ impl Document {
             Self::Ownership => bucket::OWNERSHIP,
             Self::Policy => bucket::POLICY,
             Self::PublicAccessBlock => bucket::PUBLIC_ACCESS_BLOCK,
-            Self::Tags => "tags",
+            Self::Tags => bucket::TAGS,
         }
     }
 

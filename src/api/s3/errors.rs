@@ -47,6 +47,7 @@ pub(super) fn of_region(failed: RegionError) -> S3Error {
         | RegionError::NotLeader { .. }
         | RegionError::NotHeld(_)
         | RegionError::NotHome(_)
+        | RegionError::BucketChanged
         | RegionError::TimedOut { .. } => later(S3ErrorCode::ServiceUnavailable, failed.to_string(), 1),
         RegionError::NotAllowed(_) | RegionError::KeyNeeded(_) => {
             error(S3ErrorCode::AccessDenied, failed.to_string())

@@ -4,6 +4,9 @@ use std::time::Duration;
 
 use super::*;
 use crate::api::s3::client_test::{Client, send, start_beside_another_region, texts};
+use crate::model::bucket::{BucketChange, LIFECYCLE, Versioning};
+use crate::model::namespace::NamespaceChange;
+use crate::model::request::{Action, Request};
 use crate::ports::clock::Clock as _;
 
 fn document(rules: &[&str]) -> String {
@@ -222,16 +225,20 @@ async fn a_hidden_object_goes_with_all_its_versions_in_the_end() {
 async fn a_delete_marker_stays_while_another_region_may_bring_what_it_hides() {
     let server = start_beside_another_region().await;
     let ask = async |target: &str, body: String| send(&server.node, target, &[], body).await;
-    let versioning = "<VersioningConfiguration><Status>Enabled</Status></VersioningConfiguration>";
     let rule =
         "<Filter/><Expiration><ExpiredObjectDeleteMarker>true</ExpiredObjectDeleteMarker></Expiration>";
-    for (target, body, status) in [
-        ("PUT /photos?versioning", versioning.to_owned(), 200),
-        ("PUT /photos?lifecycle", document(&[rule]), 200),
-        ("DELETE /photos/k", String::new(), 204),
-    ] {
-        ask(target, body).await.expect(status);
-    }
+    // Forced, because the other region cannot confirm the settings.
+    let change = NamespaceChange {
+        bucket: Some(Box::new(BucketChange::Change {
+            versioning: Some(Versioning::Enabled),
+            documents: [(LIFECYCLE.to_owned(), Some(document(&[rule])))].into(),
+        })),
+        is_forced: true,
+        ..NamespaceChange::default()
+    };
+    let request = Request::new("photos".parse().unwrap(), Action::Configure(change, None));
+    server.node.region().ask(&request).await.unwrap();
+    ask("DELETE /photos/k", String::new()).await.expect(204);
     let objects = server.node.surface().0.objects.clone();
     let is_there_after_a_look = async || {
         let now = server.node.context().clock.now();

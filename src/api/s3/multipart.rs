@@ -18,6 +18,7 @@ use crate::api::s3::call::{Call, OpenBucket, key, time};
 use crate::api::s3::checksums::{
     self, Algorithm, COMPOSITE, Expected, FULL_OBJECT, Summed, Sums, add_headers, kept,
 };
+use crate::api::s3::completing::Ending;
 use crate::api::s3::errors::{error, of_region, other};
 use crate::api::s3::headers::{kept_headers, kept_metadata};
 use crate::api::s3::objects::{Upload, check_version, store};
@@ -27,7 +28,7 @@ use crate::context::views::{Answer, UploadPartView, UploadView};
 use crate::model::bucket::ObjectQuery;
 use crate::model::ids::{Key, SubKey};
 use crate::model::limits;
-use crate::model::object::{CANNED_ACL, ObjectVersion, UPLOAD, upload_part};
+use crate::model::object::{CANNED_ACL, ObjectVersion, UPLOAD, upload_id, upload_part};
 use crate::model::record::Version;
 use crate::model::request::{Operation, Precondition};
 use crate::objects::{Destination, Stored, UploadKind};
@@ -36,6 +37,8 @@ use crate::ports::clock::Clock as _;
 /// Parts that are removed with one write, so that an object fits beside them.
 const REMOVED_MAX: usize = limits::OPERATIONS_PER_REQUEST_MAX - 2;
 
+const UPLOAD_MISSING: &str = "the specified upload does not exist: it may have been completed or aborted";
+
 /// When what an object will be was written, and what that is.
 pub(super) type Begun = (Version, Arc<ObjectVersion>);
 
@@ -43,11 +46,18 @@ fn no_such_upload(detail: &str) -> S3Error {
     error(S3ErrorCode::NoSuchUpload, detail)
 }
 
-/// A new id: later ones come behind.
-fn new_id(call: &Call) -> String {
+/// Reports a failed precondition on an upload's first row as a missing upload.
+fn unless_ended(failed: S3Error) -> S3Error {
+    match failed.code() {
+        S3ErrorCode::NoSuchKey => no_such_upload(UPLOAD_MISSING),
+        _ => failed,
+    }
+}
+
+fn new_id(call: &Call, bucket: &OpenBucket) -> String {
     let context = call.api.region.context();
     let (now, random) = (context.clock.now().as_millis(), context.entropy.next_u64());
-    format!("{now:012x}{random:016x}-{}", context.identity.region)
+    upload_id(now, random, bucket.settings.id, context.identity.region)
 }
 
 /// The row of a part, 0 for what the object will be.
@@ -79,15 +89,14 @@ pub(super) async fn open(
         limit,
         whole,
     };
-    let missing = "the specified upload does not exist: it may have been completed or aborted";
-    if !query.is_bounded() {
-        return Err(no_such_upload(missing));
+    if !query.is_bounded() || bucket.settings.is_foreign_upload(id) {
+        return Err(no_such_upload(UPLOAD_MISSING));
     }
     let Answer::Upload(view) = call.query(bucket, query).await? else {
         return Err(of_region(RegionError::unexpected()));
     };
     let begun = view.begun.clone();
-    Ok((begun.ok_or_else(|| no_such_upload(missing))?, view))
+    Ok((begun.ok_or_else(|| no_such_upload(UPLOAD_MISSING))?, view))
 }
 
 pub(super) async fn write_parts(
@@ -130,7 +139,7 @@ pub(super) async fn create(
     let tags = tags::in_header(input.tagging.as_deref())?;
     tags::check_new(call, (&bucket, &key), &tags)?;
     let list = acl::kept(call, &bucket, &key, &request.headers)?;
-    let id = new_id(call);
+    let id = new_id(call, &bucket);
     let upload = (UPLOAD.to_owned(), id.clone());
     let headers = kept_headers(&call.head.headers).into_iter().chain(list);
     let canned = input
@@ -220,7 +229,16 @@ impl Taking {
         };
         let told = (ETag::Strong(part.etag.clone()), part.checksums.clone());
         let set = vec![(self.row, Arc::new(part))];
-        write_parts(call, &self.bucket, &self.key, set, Vec::new()).await?;
+        // The upload may have been completed or aborted while the body was arriving.
+        let write = (
+            Precondition::Exists,
+            Operation::UpdateUpload {
+                set,
+                remove: Vec::new(),
+            },
+        );
+        let written = call.write(&self.bucket, &self.key, vec![write]).await;
+        written.map_err(unless_ended)?;
         // Its bytes are pinned until the record refers to them.
         drop(stored);
         Ok(told)
@@ -334,9 +352,21 @@ pub(super) async fn abort(
     call: &Call,
     input: AbortMultipartUploadInput,
 ) -> S3Result<S3Response<AbortMultipartUploadOutput>> {
-    let (bucket, key) = (bucket_of(call, &input.upload_id).await?, key(&input.key)?);
-    let (_, parts) = all_parts(call, &bucket, &key, &input.upload_id, 0).await?;
-    for remove in rows(&input.upload_id, &parts)? {
+    let id = input.upload_id.as_str();
+    let (mut bucket, key) = (bucket_of(call, id).await?, key(&input.key)?);
+    let (begun, parts) = all_parts(call, &bucket, &key, id, 0).await?;
+    let mut rows = rows(id, &parts)?.into_iter();
+    let ending = Ending {
+        id,
+        begun,
+        parts: &parts,
+        rows: rows.next().unwrap_or_default(),
+    };
+    ending
+        .abort(call, &mut bucket, &key)
+        .await
+        .map_err(unless_ended)?;
+    for remove in rows {
         write_parts(call, &bucket, &key, Vec::new(), remove).await?;
     }
     Ok(S3Response::new(AbortMultipartUploadOutput::default()))

@@ -47,6 +47,11 @@ pub(super) async fn uploads(
         let name = Some(names.show(&entry.place.name));
         match entry.shown {
             ListedObject::CommonPrefix => prefixes.push(CommonPrefix { prefix: name }),
+            _ if entry
+                .place
+                .id
+                .as_deref()
+                .is_some_and(|id| bucket.settings.is_foreign_upload(id)) => {}
             // Of those that have ended only parts are left, for whoever tidies up.
             ListedObject::Upload { begun: Some(begun) } => uploads.push(MultipartUpload {
                 initiated: Some(time(begun.hlc.wall())),

@@ -23,7 +23,7 @@ use crate::model::bucket::Versioning;
 use crate::model::hlc::WallTime;
 use crate::model::ids::{Key, SubKey};
 use crate::model::limits;
-use crate::model::object::{self, NULL_VERSION, ObjectVersion, null_version};
+use crate::model::object::{self, NULL_VERSION, ObjectVersion};
 use crate::model::request::{Operation, Precondition, WriteEffect};
 use crate::model::session::SessionToken;
 use crate::objects::{Destination, StoreFailure, Stored};
@@ -106,6 +106,8 @@ pub(super) struct Written {
     /// Where the bucket keeps versions: S3 tells no other.
     pub(super) id: Option<String>,
     pub(super) at: WallTime,
+    /// Versioning state of the bucket when the write was committed.
+    versioning: Versioning,
 }
 
 /// Refuses what has no room in a record.
@@ -129,18 +131,20 @@ pub(super) async fn write_version(
     before: impl IntoIterator<Item = (Precondition, Operation)>,
 ) -> Result<Written, S3Error> {
     check_version(&version)?;
-    let keeps_versions = bucket.settings.versioning == Versioning::Enabled;
     let put = Operation::PutObject {
         version: Arc::new(version),
-        keeps_versions,
+        keeps_versions: bucket.settings.versioning == Versioning::Enabled,
     };
     let writes = before.into_iter().chain([(condition, put)]).collect();
-    let applied = call.write(bucket, key, writes).await?;
+    let (applied, versioning) = call.write_with_versioning(bucket, key, writes).await?;
     let written = applied.last().and_then(|applied| applied.version);
-    let id = written.filter(|_| keeps_versions).map(object::version_id);
+    let id = written
+        .filter(|_| versioning == Versioning::Enabled)
+        .map(object::version_id);
     Ok(Written {
         id: id.map(|id| id.to_string()),
         at: written.map_or_else(|| copy::now(call), |written| written.hlc.wall()),
+        versioning,
     })
 }
 
@@ -247,6 +251,8 @@ async fn delete_one(
 ) -> Result<Deleted, S3Error> {
     let key = key(name)?;
     if wanted.size.is_some() || wanted.modified.is_some() {
+        // The home region decides all conditions, including those that need a read.
+        bucket.at_home = true;
         let Some(found) = call.version(&bucket, &key, id.clone()).await? else {
             // What is not there is deleted.
             return Ok(Deleted::default());
@@ -259,18 +265,15 @@ async fn delete_one(
             wanted.condition = Precondition::Matches(vec![found.version.etag.clone()]);
         }
     }
-    let (condition, versioning) = (wanted.condition, bucket.settings.versioning);
-    let removed = match (id, versioning) {
-        (Some(id), _) => id,
-        (None, Versioning::Off) => null_version(),
-        (None, Versioning::Enabled | Versioning::Suspended) => {
-            let marker = ObjectVersion::delete_marker();
-            let written = write_version(call, &bucket, &key, marker, condition, None).await?;
-            return Ok(Deleted {
-                id: written.id.or_else(|| Some(NULL_VERSION.to_owned())),
-                is_marker: true,
-            });
-        }
+    let condition = wanted.condition;
+    let Some(removed) = id else {
+        let marker = ObjectVersion::delete_marker();
+        let written = write_version(call, &bucket, &key, marker, condition, None).await?;
+        let is_marker = written.versioning != Versioning::Off;
+        return Ok(Deleted {
+            id: written.id.or_else(|| is_marker.then(|| NULL_VERSION.to_owned())),
+            is_marker,
+        });
     };
     let removal = || Operation::RemoveObjectVersion { id: removed.clone() };
     let mut applied = call.write(&bucket, &key, vec![(condition, removal())]).await?;

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
+use crate::model::bucket::BucketRevision;
 use crate::model::change::ConflictPolicy;
 use crate::model::idempotency::Idempotency;
 use crate::model::ids::{Key, Namespace};
@@ -28,6 +29,9 @@ pub enum Precondition {
     Absent,
     /// `If-None-Match`: it is not there with one of these tags.
     DiffersFrom(Vec<String>),
+    /// The current version of an object has this timestamp in the region that executes the write.
+    /// Guards a read-modify-write operation without involving the home region.
+    CurrentIs(Version),
 }
 
 impl Precondition {
@@ -41,6 +45,8 @@ impl Precondition {
             Self::Absent => tag.is_none(),
             Self::Matches(tags) => among(tags),
             Self::DiffersFrom(tags) => !among(tags),
+            // An entity tag cannot prove which version is current.
+            Self::CurrentIs(_) => false,
         }
     }
 }
@@ -136,6 +142,9 @@ pub struct Transaction {
     pub writes: Vec<WriteRequest>,
     /// Set where the client may send it again.
     pub idempotency: Option<Idempotency>,
+    /// Bucket settings that the writes are based on. The partition rejects the transaction if the
+    /// settings have changed since.
+    pub bucket: Option<BucketRevision>,
 }
 
 impl Transaction {
@@ -145,6 +154,7 @@ impl Transaction {
         Self {
             writes: vec![write],
             idempotency: None,
+            bucket: None,
         }
     }
 
@@ -152,10 +162,19 @@ impl Transaction {
     #[must_use]
     pub fn is_conditional(&self) -> bool {
         let is_conditional = |write: &WriteRequest| {
-            write.precondition != Precondition::None
-                && !matches!(write.operation, Operation::UpdateUpload { .. })
+            !matches!(
+                write.precondition,
+                Precondition::None | Precondition::CurrentIs(_)
+            ) && !matches!(write.operation, Operation::UpdateUpload { .. })
         };
         self.writes.iter().any(is_conditional)
+    }
+
+    /// Returns whether the transaction writes objects or multipart uploads.
+    #[must_use]
+    pub fn is_for_objects(&self) -> bool {
+        let mut writes = self.writes.iter();
+        writes.any(|write| write.operation.record_type().has_chunks())
     }
 
     /// The most changes that it can turn into.

@@ -219,6 +219,12 @@ fn request(world: &World, act: &Act, value: &str) -> WriteRequest {
             let tags = vec![("tag".to_owned(), value.to_owned())];
             let operation = match of {
                 Some(of) if !goes => Operation::TagObject { id, of, tags },
+                Some(of) if id == null_version() && which.index(2) == 0 => Operation::ExpireVersion {
+                    id,
+                    of,
+                    is_current: true,
+                    keeps_versions: false,
+                },
                 _ => Operation::RemoveObjectVersion { id },
             };
             (*key, ConflictPolicy::Lww, operation)

@@ -10,7 +10,7 @@ use super::actions_test::{Step, policies, run, steps};
 use super::harness_test::{Acknowledged, Event, World};
 use crate::model::change::{ConflictPolicy, Delta, Replaces};
 use crate::model::hlc::WallTime;
-use crate::model::object::{ObjectSummary, ObjectValue};
+use crate::model::object::{ObjectSummary, ObjectValue, null_version};
 use crate::model::record::{RecordId, RecordType, RowId, Version};
 use crate::model::request::Operation;
 use crate::model::rows::Row;
@@ -139,7 +139,24 @@ fn specified_parts(world: &World, events: &[Event<'_>]) -> Vec<(Version, Dot)> {
     let stays = |event: &&Event<'_>| {
         !event.delta.is_removal() && !events.iter().any(|later| world.sees(later, event))
     };
-    let mut versions: Vec<_> = events.iter().filter(stays).map(|e| (e.version, e.dot)).collect();
+    // Of a `null` version only the last write stays. An expiration counts as written right after
+    // the version that it expired.
+    let null_rank = |event: &Event<'_>| match event.delta {
+        Delta::ObjectPut {
+            value: ObjectValue::Tombstone {
+                expired: Some(expired),
+            },
+            ..
+        } => Some((*expired, true, event.dot)),
+        Delta::ObjectPut { part, .. } if *part == null_version() => Some((event.version, false, event.dot)),
+        _ => None,
+    };
+    let last = events.iter().filter_map(null_rank).max();
+    let live = events
+        .iter()
+        .filter(stays)
+        .filter(|event| null_rank(event) == last);
+    let mut versions: Vec<_> = live.map(|e| (e.version, e.dot)).collect();
     versions.sort();
     versions
 }
@@ -266,7 +283,13 @@ fn no_acknowledged_write_is_silently_gone(world: &World) {
 
 fn a_register_version_that_lost_never_comes_back(world: &World) {
     for entry in world.replicas.iter().flat_map(|replica| &replica.ledger) {
-        assert!(entry.loser.winner > entry.loser.loser, "{entry:?}");
+        // An expiration loses to a write that is older than the expiration itself.
+        let may_be_expiration =
+            entry.row.record.record_type == RecordType::Object && entry.loser.value.is_none();
+        assert!(
+            may_be_expiration || entry.loser.winner > entry.loser.loser,
+            "{entry:?}"
+        );
         if let Some(Row::Register(row)) = world.replicas[0].row(&entry.row) {
             let lost = |version: Version| version == entry.loser.loser;
             assert!(!row.versions().iter().any(|v| lost(v.version())), "{entry:?}");

@@ -143,6 +143,19 @@ impl<V: FieldValue> FieldRow<V> {
         }
     }
 
+    /// Keeps only the value with the highest `rank`, and returns the other values.
+    pub(super) fn keep_highest<R: Ord>(
+        &mut self,
+        rank: impl Fn(&FieldVersion<V>) -> R,
+    ) -> Vec<FieldVersion<V>> {
+        let Some(highest) = self.versions.iter().map(&rank).max() else {
+            return Vec::new();
+        };
+        self.versions
+            .extract_if(.., |version| rank(version) < highest)
+            .collect()
+    }
+
     /// What a reader is shown.
     #[must_use]
     pub fn shown(&self) -> Option<&FieldVersion<V>> {

@@ -6,8 +6,8 @@
 //! result has the bytes that the missing commits would have given.
 
 use crate::model::mutation::{self, Mutation};
-use crate::model::record::RecordType;
-use crate::model::rows::{Loser, Row, TypeMismatch};
+use crate::model::record::RowId;
+use crate::model::rows::{Loser, Row, TypeMismatch, object};
 use crate::model::vector::{Dot, VersionVector};
 
 /// Which changes are in the rows of either side.
@@ -39,7 +39,7 @@ impl JoinedVectors<'_> {
 /// # Errors
 /// [`TypeMismatch`] when a row is not of the record's type.
 pub fn join(
-    record_type: RecordType,
+    id: &RowId,
     target: Option<Row>,
     source: Option<Row>,
     vectors: &JoinedVectors<'_>,
@@ -47,10 +47,12 @@ pub fn join(
     if target.is_none() && source.is_none() {
         return Ok((None, Vec::new()));
     }
+    let record_type = id.record.record_type;
     let or_empty = |row: Option<Row>| row.unwrap_or_else(|| Row::empty(record_type));
     let mut row = or_empty(target);
     let losers = row.rules_mut().join(or_empty(source), vectors);
     let losers = losers.ok_or(TypeMismatch(record_type))?;
+    let losers = object::resolve_null_version(id.sub_key.as_ref(), &mut row).unwrap_or(losers);
     Ok(((!row.rules().is_gone()).then_some(row), losers))
 }
 

@@ -313,5 +313,6 @@ pub fn merge(
     let mut row = row.unwrap_or_else(|| Row::empty(record_type));
     let losers = row.rules_mut().merge(delta, stamped);
     let losers = losers.ok_or(TypeMismatch(record_type))?;
+    let losers = object::resolve_null_version(delta.part(), &mut row).unwrap_or(losers);
     Ok(((!row.rules().is_gone()).then_some(row), losers))
 }

@@ -1,11 +1,54 @@
 //! Versions of objects, their tags, and the parts of uploads: rows that follow the rules of a map's fields. Which version of an object is the
 //! current one is decided over all of its rows (`model/workspace/objects.rs`).
+//!
+//! The `null` version is the exception: it is a last-writer-wins register with tombstones
+//! (decision 0055).
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use crate::model::object::{ChunkId, ObjectBytes, ObjectValue, ObjectVersion};
-use crate::model::rows::{Delta, FieldRow, FieldValue, LostValue, Row};
+use crate::model::ids::SubKey;
+use crate::model::object::{ChunkId, NULL_VERSION, ObjectBytes, ObjectValue, ObjectVersion};
+use crate::model::record::Version;
+use crate::model::rows::{Delta, FieldRow, FieldValue, FieldVersion, Loser, LossReason, LostValue, Row};
+use crate::model::vector::Dot;
+
+/// Orders the writes of a `null` version. An expiration ranks just above the version that it
+/// expired, so that every newer write survives it.
+fn rank(written: &FieldVersion<ObjectValue>) -> (Version, bool, Dot) {
+    match written.value {
+        ObjectValue::Tombstone {
+            expired: Some(expired),
+        } => (expired, true, written.dot),
+        _ => (written.version(), false, written.dot),
+    }
+}
+
+/// Reduces the row of a `null` version to its winner after a merge or join, and returns the losing
+/// writes. Returns `None` for any other row.
+pub(super) fn resolve_null_version(part: Option<&SubKey>, row: &mut Row) -> Option<Vec<Loser>> {
+    let (Row::Object(row), NULL_VERSION) = (row, part?.as_str()) else {
+        return None;
+    };
+    let is_tombstone = |value: &ObjectValue| matches!(value, ObjectValue::Tombstone { .. });
+    let beaten = row.keep_highest(rank);
+    let winner = row.shown()?;
+    let losers = beaten.into_iter().filter_map(|lost| {
+        let reason = match (is_tombstone(&lost.value), is_tombstone(&winner.value)) {
+            (true, false) => LossReason::DeleteOverruled,
+            (false, true) => LossReason::ConcurrentDelete,
+            (false, false) if lost.value != winner.value => LossReason::ConcurrentField,
+            _ => return None,
+        };
+        Some(Loser {
+            winner: winner.version(),
+            loser: lost.version(),
+            value: (!is_tombstone(&lost.value)).then(|| lost.value.lost()),
+            reason,
+        })
+    });
+    Some(losers.collect())
+}
 
 impl FieldValue for ObjectValue {
     fn put_by(delta: &Delta) -> Option<Option<&Self>> {

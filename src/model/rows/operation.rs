@@ -5,9 +5,10 @@ use std::sync::Arc;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
+use crate::model::bucket::Versioning;
 use crate::model::change::{Content, DOT_BYTES};
 use crate::model::ids::SubKey;
-use crate::model::object::{ObjectVersion, pair_bytes};
+use crate::model::object::{ObjectVersion, null_version, pair_bytes};
 use crate::model::record::Version;
 use crate::model::rows::RecordType;
 
@@ -63,6 +64,7 @@ pub enum Operation {
         keeps_versions: bool,
     },
     /// Removes a version of an object, its tags and its access control list. A precondition is about this version.
+    /// Removing the `null` version leaves a tombstone.
     RemoveObjectVersion {
         /// Which.
         id: SubKey,
@@ -108,6 +110,22 @@ pub enum Operation {
 }
 
 impl Operation {
+    /// Adapts an object write to the bucket's versioning state. In a bucket that has never been
+    /// versioned, writing a delete marker becomes removing the object.
+    #[must_use]
+    pub fn with_versioning(self, versioning: Versioning) -> Self {
+        match self {
+            Self::PutObject { version, .. } if version.is_delete_marker && versioning == Versioning::Off => {
+                Self::RemoveObjectVersion { id: null_version() }
+            }
+            Self::PutObject { version, .. } => Self::PutObject {
+                version,
+                keeps_versions: versioning == Versioning::Enabled,
+            },
+            other => other,
+        }
+    }
+
     /// The type of record it is for.
     #[must_use]
     pub fn record_type(&self) -> RecordType {

@@ -13,6 +13,7 @@ use super::actions_test::{Witness, record, run, steps};
 use super::harness_test::{Replica, World};
 use crate::model::change::{Change, ConflictPolicy, Delta};
 use crate::model::ids::{ReplicaId, SubKey};
+use crate::model::object::null_version;
 use crate::model::record::{RecordId, RecordType};
 use crate::model::request::{Operation, WriteRequest};
 use crate::model::rows::{FieldRow, FieldValue, Row};
@@ -84,6 +85,8 @@ impl Reference {
     fn repeat(&mut self, actor: ReplicaId, change: &Change) -> Vec<Effect> {
         let (record, mut effects) = (&change.record, Vec::new());
         match &change.delta {
+            // The `null` version is no map field. `convergence_test` checks its rule.
+            Delta::ObjectPut { part, .. } if *part == null_version() => {}
             Delta::ObjectPut { part, value } => {
                 self.put(actor, record, (part, &text(value)), &mut effects);
             }
@@ -242,6 +245,7 @@ impl Beside {
         }
         let rows = replica.tables.rows.keys().filter(|row| row.record == *record);
         let fields: BTreeMap<String, BTreeSet<Bytes>> = rows
+            .filter(|id| id.sub_key != Some(null_version()))
             .map(|id| {
                 let values = match replica.row(id) {
                     Some(Row::Field(row)) => values(&row, Bytes::clone),

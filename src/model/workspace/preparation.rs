@@ -10,8 +10,8 @@ use crate::model::idempotency::Outcome;
 use crate::model::ids::{ReplicaId, SubKey};
 use crate::model::mutation::{self, Mutation};
 use crate::model::object::{
-    ACL, ObjectSummary, ObjectTags, ObjectValue, ObjectVersion, acl_of, marker_above, null_version, tags_of,
-    version_id,
+    ACL, ObjectSummary, ObjectTags, ObjectValue, ObjectVersion, acl_of, marker_above, null_version,
+    parse_upload_part, tags_of, upload_part, version_id,
 };
 use crate::model::record::{RecordId, RecordType, Version};
 use crate::model::request::{
@@ -27,6 +27,8 @@ use crate::model::workspace::{ApplyError, RowSource, Summary, Workspace};
 pub struct Preparation {
     commit: Commit,
     now: WallTime,
+    /// The namespace of the current transaction has used up a quota.
+    is_over_quota: bool,
 }
 
 impl Preparation {
@@ -41,7 +43,11 @@ impl Preparation {
             deps: vector.without(&origin),
             changes: Vec::new(),
         };
-        Self { commit, now }
+        Self {
+            commit,
+            now,
+            is_over_quota: false,
+        }
     }
 
     /// Another commit, behind this one, of which `vector` may cover the changes.
@@ -72,6 +78,7 @@ impl Preparation {
         if writes.len() > 1 || !used_up.is_empty() {
             workspace.begin_batch();
         }
+        self.is_over_quota = !used_up.is_empty();
         let changes = self.commit.changes.len();
         let mut answers = Vec::with_capacity(writes.len());
         for (position, write) in writes.iter().enumerate() {
@@ -146,7 +153,7 @@ impl Preparation {
                 };
                 self.write_parts(workspace, request, std::iter::once(put))
             }
-            Operation::RemoveObjectVersion { id } => self.remove_version(workspace, request, id),
+            Operation::RemoveObjectVersion { id } => self.remove_version(workspace, request, id, None),
             Operation::TagObject { id, of, tags } => {
                 let (of, tags) = (*of, tags.clone());
                 self.tag_version(workspace, request, (id, tags_of(id)), ObjectTags { of, tags })
@@ -180,16 +187,28 @@ impl Preparation {
         self.write_parts(workspace, request, put.filter(|_| is_there).into_iter())
     }
 
+    /// Removes a version. `expired` is the version's timestamp if a lifecycle rule removes it.
     fn remove_version<S: RowSource>(
         &mut self,
         workspace: &mut Workspace<'_, S>,
         request: &WriteRequest,
         id: &SubKey,
+        expired: Option<Version>,
     ) -> Result<Result<Applied, WriteRefusal>, ApplyError<S::Error>> {
         let version = shown_version(workspace, request, id)?;
-        let parts = [Some(id.clone()), tags_of(id), acl_of(id)].into_iter().flatten();
-        let removals = parts.map(|part| Delta::ObjectRemove { part });
-        let mut removed = self.write_parts(workspace, request, removals)?;
+        let row = workspace.row(&request.record().sub_row(id.clone()));
+        let is_stored = row.map_err(ApplyError::Source)?.is_some();
+        let part = id.clone();
+        // A delete must succeed at the quota, so an unknown key gets no tombstone then.
+        let removal = if part == null_version() && (is_stored || !self.is_over_quota) {
+            let value = ObjectValue::Tombstone { expired };
+            Delta::ObjectPut { part, value }
+        } else {
+            Delta::ObjectRemove { part }
+        };
+        let attributes = [tags_of(id), acl_of(id)].into_iter().flatten();
+        let attributes = attributes.map(|part| Delta::ObjectRemove { part });
+        let mut removed = self.write_parts(workspace, request, std::iter::once(removal).chain(attributes))?;
         if let Ok(applied) = &mut removed
             && version.is_some_and(|version| version.is_delete_marker)
         {
@@ -222,7 +241,7 @@ impl Preparation {
         let is_kept = keeps_versions || hides_others || *id != null_version();
         let gets_marker = is_current && !version.is_delete_marker && is_kept;
         if !gets_marker && !hides_others {
-            return self.remove_version(workspace, request, id);
+            return self.remove_version(workspace, request, id, Some(of));
         }
         let marker = Delta::ObjectPut {
             part: marker_above(of),
@@ -255,11 +274,22 @@ impl Preparation {
                 workspace.current_version(&record).map_err(ApplyError::Source)?
             };
             let current = current.filter(|current| !current.is_delete_marker);
+            let is_unchanged =
+                |current: &ObjectSummary| request.precondition == Precondition::CurrentIs(current.version);
+            if current.as_ref().is_some_and(is_unchanged) {
+                return Ok(None);
+            }
             return Ok(refusal(current.map(|current| current.etag)));
         }
-        let id = request
+        let mut id = request
             .row()
             .expect("the surface refuses preconditions on several parts");
+        // A precondition on a part applies to the upload that the part belongs to.
+        if id.record.record_type == RecordType::Upload
+            && let Some((upload, _)) = id.sub_key.as_ref().and_then(parse_upload_part)
+        {
+            id.sub_key = upload_part(upload, 0);
+        }
         let stale;
         let row = if mutation::is_on(Mutation::StalePrecondition) {
             stale = workspace.source.row(&id).map_err(ApplyError::Source)?;

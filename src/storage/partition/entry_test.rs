@@ -214,7 +214,11 @@ fn any_transactions() -> impl Strategy<Value = Vec<Transaction>> {
         proptest::collection::vec(any_write(), 1..4),
         proptest::option::of(idempotency),
     );
-    let transaction = transaction.prop_map(|(writes, idempotency)| Transaction { writes, idempotency });
+    let transaction = transaction.prop_map(|(writes, idempotency)| Transaction {
+        bucket: None,
+        writes,
+        idempotency,
+    });
     proptest::collection::vec(transaction, 0..4)
 }
 

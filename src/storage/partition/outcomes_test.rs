@@ -110,6 +110,7 @@ fn scope(key: &str) -> IdempotencyScope {
 
 fn add(key: &str, amount: i64, fingerprint: u8) -> Transaction {
     Transaction {
+        bucket: None,
         writes: vec![WriteRequest {
             namespace: "shop".parse().unwrap(),
             key: Key::new("n").unwrap(),

@@ -254,6 +254,7 @@ fn transaction(partition: PartitionId, write: &Write) -> Transaction {
         fingerprint: Fingerprint([key; 32]),
     });
     Transaction {
+        bucket: None,
         writes: vec![WriteRequest {
             key: key_in(&namespace, partition, write.record),
             namespace,

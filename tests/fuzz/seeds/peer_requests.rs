@@ -150,6 +150,10 @@ fn queries() -> Vec<Query> {
             limit: 100,
         },
         Query::Digests,
+        Query::Barrier {
+            namespace: "shop".parse().unwrap(),
+            key: Some(Key::new("k").unwrap()),
+        },
         Query::Objects(ObjectQuery::Version {
             bucket: "shop".parse().unwrap(),
             key: Key::new("k").unwrap(),
@@ -266,6 +270,7 @@ fn answers() -> Vec<Answer> {
             is_cut: true,
         },
         Answer::Digests(vec![(PartitionId(3), DigestSum(7), samples::vector())]),
+        Answer::Barrier,
         Answer::Object(Some(ObjectView {
             id: null_version(),
             written: samples::version(),
@@ -347,6 +352,7 @@ fn errors() -> Vec<RegionError> {
         RegionError::NotAllowed(why()),
         RegionError::QuotaUsedUp(why()),
         RegionError::KeyNeeded(why()),
+        RegionError::BucketChanged,
     ]
 }
 
@@ -354,6 +360,7 @@ fn errors() -> Vec<RegionError> {
 pub(super) fn all() -> Vec<Seed> {
     let each = writes().into_iter().map(Transaction::single);
     let together = Transaction {
+        bucket: Some(samples::bucket().revision()),
         writes: writes(),
         idempotency: Some(Idempotency {
             scope: IdempotencyScope {
@@ -391,6 +398,10 @@ pub(super) fn all() -> Vec<Seed> {
     let others = [
         PeerRequest::Status,
         PeerRequest::Digest,
+        PeerRequest::ConfirmSettings {
+            change: wordy().session,
+            timeout: Duration::from_secs(1),
+        },
         PeerRequest::Chunks(ChunkRequest::Get(vec![chunk, chunk])),
         PeerRequest::Chunks(ChunkRequest::Has(vec![chunk])),
         PeerRequest::Chunks(ChunkRequest::Lacks(vec![chunk])),

@@ -119,7 +119,7 @@ pub(super) const POLICIES: [&str; 3] = [
 const REQUESTS: [&str; 32] = [
     "GET /v1/data",
     "GET /v1/data/shop",
-    "PUT /v1/data/new\ncontent-type: application/json\n\n{\"conflict_policy\":\"siblings\",\"default_consistency\":\"eventual\"}",
+    "PUT /v1/data/new\ncontent-type: application/json\n\n{\"conflict_policy\":\"siblings\",\"force\":true,\"default_consistency\":\"eventual\"}",
     "PUT /v1/data/shop/registers/a%2Fb\ncontent-type: text/plain\n\nhello",
     "PUT /v1/data/shop/registers/k?ttl_seconds=60\nif-match: *\ntransfer-encoding: chunked\n\na value in pieces",
     "PUT /v1/data/siblings/registers/siblings\natoll-context: 6b017016d902aba0-us-east\n\nmerged",

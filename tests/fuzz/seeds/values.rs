@@ -123,6 +123,9 @@ pub(crate) fn deltas() -> Vec<Delta> {
             Bytes::from_static(b"hello"),
         )))),
         object_put(ObjectValue::Tags(tags())),
+        object_put(ObjectValue::Tombstone {
+            expired: Some(version()),
+        }),
         Delta::ObjectRemove { part: null_version() },
         Delta::UploadPut {
             part: upload_part("u", 7).unwrap(),
@@ -142,6 +145,8 @@ fn object_put(value: ObjectValue) -> Delta {
 /// A bucket.
 pub(crate) fn bucket() -> Bucket {
     Bucket {
+        id: 7,
+        changes: 2,
         created: WallTime::from_micros(1_790_000_000_000_000),
         versioning: Versioning::Enabled,
         owner: "ada".to_owned(),

@@ -136,7 +136,7 @@ const RECORDS: [&str; 8] = [
     "POST /v1/data/shop/sets/team\n\n{\"add\":[\"a\",\"b/c\",\"é\",\"\\\"quoted\\\"\"]}",
     "POST /v1/data/shop/sets/k\n\n{\"add\":[\"m\"]}",
     "POST /v1/data/shop/maps/config\n\n{\"set\":{\"theme\":{\"n\": 1.10}}}",
-    "PUT /v1/data/siblings\n\n{\"conflict_policy\":\"siblings\"}",
+    "PUT /v1/data/siblings\n\n{\"conflict_policy\":\"siblings\",\"force\":true}",
     "PUT /v1/data/siblings/registers/siblings\natoll-context: -\n\none",
     "PUT /v1/data/siblings/registers/siblings\natoll-context: -\n\nanother",
 ];

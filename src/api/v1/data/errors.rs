@@ -36,9 +36,11 @@ pub(crate) fn problem(error: RegionError) -> Problem {
                 .with_header(header::RETRY_AFTER, HeaderValue::from_static("1"))
         }
         RegionError::TimedOut { reason, committed } => timed_out(reason, committed),
-        RegionError::NotLeader { .. } | RegionError::NotHeld(_) => Problem::unavailable(error.to_string())
-            .with("committed_locally", Value::from(false))
-            .with_header(header::RETRY_AFTER, HeaderValue::from_static("1")),
+        RegionError::NotLeader { .. } | RegionError::NotHeld(_) | RegionError::BucketChanged => {
+            Problem::unavailable(error.to_string())
+                .with("committed_locally", Value::from(false))
+                .with_header(header::RETRY_AFTER, HeaderValue::from_static("1"))
+        }
         RegionError::NotHome(detail) => Problem::unavailable(detail)
             .with("committed_locally", Value::from(false))
             .with_header(ATOLL_HOME_MOVED.clone(), HeaderValue::from_static("true")),

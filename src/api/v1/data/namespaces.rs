@@ -165,7 +165,7 @@ struct NamespaceSettingsChange {
     #[schema(value_type = Option<u32>)]
     burst: Option<NonZeroU32>,
     /// Moves the home although the old one is lost. What it had acknowledged at `strong` and not shipped is not seen by the new
-    /// one.
+    /// one. Also changes `conflict_policy` without waiting for unreachable regions.
     force: bool,
 }
 
@@ -228,6 +228,7 @@ impl TryFrom<NamespaceSettingsChange> for NamespaceChange {
         let limit = |rate: Option<NonZeroU32>| RateLimit::new(rate?.get(), burst);
         Ok(Self {
             conflict_policy: conflict_policy.transpose()?,
+            claims_global_name: false,
             home_region,
             writes_at_home,
             default_consistency,

@@ -66,7 +66,7 @@ async fn what_is_left_out_stays_and_null_sets_it_back() {
             json!(["siblings", "us-east", "home_writes", "strong"]),
         ),
         (
-            json!({"conflict_policy": null}),
+            json!({"conflict_policy": null, "force": true}),
             json!(["lww", "us-east", "home_writes", "strong"]),
         ),
         (
@@ -295,7 +295,7 @@ async fn a_first_home_whose_decider_cannot_be_reached_is_not_set_but_by_force() 
     assert_eq!(unset["home_region"], json!(null));
     // Without a home nobody else is asked.
     server
-        .body("PUT /v1/data/shop", r#"{"conflict_policy": "siblings"}"#)
+        .body("PUT /v1/data/shop", r#"{"default_consistency": "eventual"}"#)
         .await
         .expect(200);
     let forced = r#"{"home_region":"us-east","force":true}"#;

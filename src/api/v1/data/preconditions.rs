@@ -68,6 +68,7 @@ impl ReadConditions {
     pub(crate) fn as_understood(&self) -> [String; 2] {
         [&self.matches, &self.none_matches].map(|condition| match condition {
             Precondition::None => String::new(),
+            Precondition::CurrentIs(version) => version.to_string(),
             Precondition::Exists | Precondition::Absent => "*".to_owned(),
             Precondition::Matches(tags) | Precondition::DiffersFrom(tags) => {
                 let mut tags: Vec<_> = tags.iter().map(|tag| quoted(tag)).collect();

@@ -158,7 +158,11 @@ fn transaction(
     };
     let (Handler::Write(_, _, make), Some(RowId { record, sub_key })) = (http.endpoint.handler, named) else {
         let writes = batch::writes(namespace, http, now)?;
-        return Ok(Transaction { writes, idempotency });
+        return Ok(Transaction {
+            writes,
+            idempotency,
+            bucket: None,
+        });
     };
     let operation = make(&Given {
         http,
@@ -170,7 +174,11 @@ fn transaction(
     let precondition = std::mem::take(&mut asked.conditions).into_one();
     let write = WriteRequest::new(record.namespace, record.key, precondition, operation);
     let writes = vec![write];
-    Ok(Transaction { writes, idempotency })
+    Ok(Transaction {
+        writes,
+        idempotency,
+        bucket: None,
+    })
 }
 
 /// Refuses what no commit takes.

@@ -16,7 +16,7 @@ const DELETE: &str = "DELETE /v1/data/shop/registers/k";
 /// One where the namespace keeps siblings, and other regions have written this.
 async fn siblings_of(others: &[(&str, Option<&'static str>)]) -> TestServer {
     let server = TestServer::start().await;
-    let policy = r#"{"conflict_policy":"siblings"}"#;
+    let policy = r#"{"conflict_policy":"siblings","force":true}"#;
     server.json("PUT /v1/data/shop", policy).await;
     for (region, text) in others {
         write_elsewhere(&server, region, *text).await;
@@ -150,7 +150,7 @@ async fn of_two_who_edit_what_both_have_read_neither_overwrites_the_other() {
 async fn every_answer_about_a_register_has_a_context_where_siblings_are_kept() {
     for (policy, has_context) in [("siblings", true), ("lww", false)] {
         let server = TestServer::start().await;
-        let body = format!(r#"{{"conflict_policy":"{policy}"}}"#);
+        let body = format!(r#"{{"conflict_policy":"{policy}","force":true}}"#);
         server.json("PUT /v1/data/shop", body).await;
         for (method, status) in [
             ("GET", 404),

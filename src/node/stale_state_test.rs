@@ -1,0 +1,533 @@
+//! Decisions that depend on replicated state must not be made on a lagging copy of that state.
+//!
+//! The cluster has two regions: `eu` with several nodes, and `us` with one node. `us` is the home
+//! region of the bucket `photos`.
+
+use std::convert::Infallible;
+use std::time::Duration;
+
+use axum::body::Body;
+use bytes::Bytes;
+use futures_util::future::join_all;
+use futures_util::stream;
+use tokio::sync::oneshot;
+use tokio::time::{Instant, sleep};
+
+use crate::api::s3::client_test::{refused, send, texts};
+use crate::api::s3::lifecycle;
+use crate::api::test_client::{self, Answer, Headers};
+use crate::model::limits;
+use crate::model::rows::LossReason;
+use crate::node::objects_test_kit::{
+    Site, TIMEOUT, ask, content, photos, stop, two_lagging_regions, two_regions, until,
+};
+use crate::ports::clock::Clock as _;
+use crate::transport::test_cluster::Cluster;
+
+const IF_ABSENT: Headers<'_> = &[("if-none-match", "*")];
+const STRONG: Headers<'_> = &[("atoll-consistency", "strong")];
+const ENABLED: &str = "<VersioningConfiguration><Status>Enabled</Status></VersioningConfiguration>";
+const SUSPENDED: &str = "<VersioningConfiguration><Status>Suspended</Status></VersioningConfiguration>";
+
+/// Sends an S3 request, retrying on 503.
+async fn s3(site: &Site, target: &str, headers: Headers<'_>, body: &str) -> Answer {
+    ask(site, target, headers, &Bytes::copy_from_slice(body.as_bytes())).await
+}
+
+async fn call(site: &Site, target: &str) -> Answer {
+    s3(site, target, &[], "").await
+}
+
+async fn put(site: &Site, path: &str, body: &str) -> Answer {
+    s3(site, &format!("PUT {path}"), &[], body).await.expect(200)
+}
+
+/// Sends a record API request, retrying on 503 and 504.
+async fn api(site: &Site, target: &str, headers: Headers<'_>, body: &str) -> Answer {
+    let deadline = Instant::now() + TIMEOUT;
+    loop {
+        let answer = test_client::send(&site.node, target, headers, body.to_owned()).await;
+        if !matches!(answer.status.as_u16(), 503 | 504) || Instant::now() > deadline {
+            return answer;
+        }
+        sleep(Duration::from_millis(20)).await;
+    }
+}
+
+async fn set_partitioned(us: &Site, is_partitioned: bool) {
+    let eu = "eu".parse().unwrap();
+    us.node.region().set_paused(&eu, is_partitioned).await.unwrap();
+    until(async || us.node.context().connections(&eu).is_empty() == is_partitioned).await;
+}
+
+/// Waits until two regions have the same rows and have applied the same commits.
+async fn converge(one: &Site, other: &Site) {
+    let state = async |site: &Site| Some(site.node.region().digest().await.ok()?.partitions);
+    until(async || state(one).await.is_some() && state(one).await == state(other).await).await;
+}
+
+/// Sends a PUT whose body arrives only after `meanwhile` has finished.
+async fn slow_put(site: &Site, path: &str, meanwhile: impl Future<Output = ()>) -> Answer {
+    let ((reading, is_reading), (done, is_done)) = (oneshot::channel(), oneshot::channel());
+    let body = Body::from_stream(stream::once(async move {
+        reading.send(()).unwrap();
+        is_done.await.unwrap();
+        Ok::<_, Infallible>(Bytes::from_static(b"slow"))
+    }));
+    let interfering = async {
+        is_reading.await.unwrap();
+        meanwhile.await;
+        done.send(()).unwrap();
+    };
+    let target = format!("PUT {path}");
+    let sending = send(&site.node, &target, &[("content-length", "4")], body);
+    tokio::join!(sending, interfering).0
+}
+
+async fn create_upload(site: &Site, key: &str) -> String {
+    let created = call(site, &format!("POST /photos/{key}?uploads")).await;
+    format!(
+        "/photos/{key}?uploadId={}",
+        texts(&created.expect(200), "UploadId")[0]
+    )
+}
+
+/// Writes an object twice. The second write finds the link busy, so its commit is delayed.
+async fn put_delayed(site: &Site, path: &str) -> String {
+    put(site, path, "first").await;
+    put(site, path, "second").await.header("etag").to_owned()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn conditional_writes_see_what_the_forwarding_region_has_acknowledged() {
+    let certificates = Cluster::new("dev");
+    let sites = two_lagging_regions(&certificates).await;
+    let [eu @ .., us] = &sites[..] else { unreachable!() };
+    put(&eu[0], "/homed-in-eu", "").await;
+    until(async || us.node.region().buckets().len() == 2).await;
+    let from_eu = (0..eu.len()).map(|node| (&eu[node], &eu[(node + 1) % eu.len()], "photos"));
+    let rounds = from_eu.chain([(us, us, "homed-in-eu")]).enumerate();
+    let rounds = rounds.map(async |(round, (writer, site, bucket))| {
+        let path = format!("/{bucket}/k{round}");
+        let [put_it, delete_it] = ["PUT", "DELETE"].map(|method| format!("{method} {path}"));
+        put_delayed(writer, &path).await;
+        s3(site, &put_it, IF_ABSENT, "third").await.expect(412);
+        put_delayed(writer, &path).await;
+        call(writer, &delete_it).await.expect(204);
+        s3(site, &put_it, IF_ABSENT, "third").await.expect(200);
+        let etag = put_delayed(writer, &path).await;
+        s3(site, &delete_it, &[("if-match", &etag)], "").await.expect(204);
+    });
+    join_all(rounds).await;
+    stop(sites).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn strong_and_weaker_record_operations_in_one_region_see_each_other() {
+    let certificates = Cluster::new("dev");
+    let sites = two_lagging_regions(&certificates).await;
+    let [eu @ .., _] = &sites[..] else { unreachable!() };
+    let rounds = (0..eu.len()).map(async |node| {
+        let (writer, site) = (&eu[node], &eu[(node + 1) % eu.len()]);
+        let path = format!("/v1/data/photos/registers/k{node}");
+        let [put_it, get_it] = ["PUT", "GET"].map(|method| format!("{method} {path}"));
+        for value in ["first", "second"] {
+            api(writer, &put_it, &[], value).await.expect(204);
+        }
+        assert_eq!(api(site, &get_it, STRONG, "").await.body, "second");
+        api(writer, &format!("{put_it}-new"), &[], "").await.expect(204);
+        let listed = api(site, "GET /v1/data/photos/registers", STRONG, "").await;
+        assert!(listed.json().to_string().contains(&format!("k{node}-new")));
+        let written = api(writer, &put_it, &[], "third").await.expect(204);
+        let if_match = [STRONG[0], ("if-match", written.header("etag"))];
+        api(site, &put_it, &if_match, "fourth").await.expect(204);
+    });
+    join_all(rounds).await;
+    for value in ["first", "second"] {
+        let written = api(&eu[0], "PUT /v1/data/photos/registers/k", STRONG, value).await;
+        written.expect(204);
+    }
+    let read = api(&eu[1], "GET /v1/data/photos/registers/k", &[], "").await;
+    assert_eq!(read.body, "second");
+    stop(sites).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn conditions_that_need_a_read_are_not_evaluated_in_a_partitioned_region() {
+    let certificates = Cluster::new("dev");
+    let sites = two_regions(&certificates).await;
+    let [eu @ .., us] = &sites[..] else { unreachable!() };
+    let old = put(us, "/photos/copied", "old").await;
+    converge(&eu[0], us).await;
+    set_partitioned(us, true).await;
+    put(us, "/photos/copied", "new").await;
+    put(us, "/photos/unseen", "new").await;
+    let copy = [
+        ("x-amz-copy-source", "/photos/copied"),
+        ("x-amz-copy-source-if-match", old.header("etag")),
+        ("x-amz-metadata-directive", "REPLACE"),
+    ];
+    let unmodified = [("if-unmodified-since", "Sun, 06 Nov 1994 08:49:37 GMT")];
+    let answers = tokio::join!(
+        send(&eu[0].node, "PUT /photos/copied", &unmodified, ""),
+        send(&eu[0].node, "PUT /photos/copied", &copy, ""),
+        send(
+            &eu[0].node,
+            "DELETE /photos/unseen",
+            &[("x-amz-if-match-size", "3")],
+            ""
+        ),
+    );
+    assert_eq!([answers.0.status, answers.1.status, answers.2.status], [503; 3]);
+    stop(sites).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_copy_onto_itself_never_undoes_a_concurrent_delete() {
+    let site = Site::alone().await;
+    put(&site, "/photos", "").await;
+    let bytes = content("a", 4 * limits::CHUNK_BYTES_MAX);
+    ask(&site, "PUT /photos/k", &[], &bytes).await.expect(200);
+    // A new checksum makes the copy read every chunk, which gives the delete time to finish.
+    let copy = [
+        ("x-amz-copy-source", "/photos/k"),
+        ("x-amz-checksum-algorithm", "SHA256"),
+    ];
+    let (_, deleted) = tokio::join!(
+        s3(&site, "PUT /photos/k", &copy, ""),
+        call(&site, "DELETE /photos/k")
+    );
+    deleted.expect(204);
+    call(&site, "HEAD /photos/k").await.expect(404);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_conditional_write_to_a_global_quorum_bucket_needs_a_majority() {
+    let certificates = Cluster::new("dev");
+    let sites = two_regions(&certificates).await;
+    let [eu @ .., us] = &sites[..] else { unreachable!() };
+    let level = r#"{"default_consistency": "global_quorum"}"#;
+    api(us, "PUT /v1/data/photos", &[], level).await.expect(200);
+    s3(&eu[0], "PUT /photos/a", IF_ABSENT, "a").await.expect(200);
+    set_partitioned(us, true).await;
+    send(&us.node, "PUT /photos/b", IF_ABSENT, "b").await.expect(503);
+    stop(sites).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn protective_settings_are_not_acknowledged_while_a_region_is_partitioned() {
+    let certificates = Cluster::new("dev");
+    let sites = two_regions(&certificates).await;
+    let [eu @ .., us] = &sites[..] else { unreachable!() };
+    set_partitioned(us, true).await;
+    let block = "<PublicAccessBlockConfiguration><BlockPublicAcls>true</BlockPublicAcls>\
+                 </PublicAccessBlockConfiguration>";
+    let changes = [
+        ("PUT /photos?versioning", ENABLED),
+        ("PUT /photos?publicAccessBlock", block),
+        ("DELETE /photos?policy", ""),
+        ("DELETE /photos?lifecycle", ""),
+    ];
+    let siblings = r#"{"conflict_policy": "siblings"}"#;
+    let (answers, of_siblings) = tokio::join!(
+        join_all(changes.map(|(target, body)| send(&us.node, target, &[], body))),
+        test_client::send(&us.node, "PUT /v1/data/carts", &[], siblings),
+    );
+    let statuses: Vec<u16> = answers.iter().map(|answer| answer.status.as_u16()).collect();
+    assert_eq!((statuses, of_siblings.status.as_u16()), (vec![503; 4], 503));
+    // Versioning is all or nothing. An access restriction applies wherever it can.
+    assert!(texts(&call(us, "GET /photos?versioning").await, "Status").is_empty());
+    call(us, "GET /photos?publicAccessBlock").await.expect(200);
+
+    api(&eu[0], "PUT /v1/data/carts/registers/k", &[], "")
+        .await
+        .expect(204);
+    set_partitioned(us, false).await;
+    api(us, "PUT /v1/data/carts", &[], siblings).await.expect(409);
+    stop(sites).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn acknowledged_versioning_is_in_force_on_every_node() {
+    let certificates = Cluster::new("dev");
+    let sites = two_lagging_regions(&certificates).await;
+    let [eu @ .., us] = &sites[..] else { unreachable!() };
+    for (node, site) in eu.iter().enumerate() {
+        put(site, &format!("/photos/k{node}"), "original").await;
+    }
+    put(us, "/photos?versioning", SUSPENDED).await;
+    put(us, "/photos?versioning", ENABLED).await;
+    set_partitioned(us, true).await;
+    for (node, site) in eu.iter().enumerate() {
+        put(site, &format!("/photos/k{node}"), "overwritten").await;
+        call(site, &format!("DELETE /photos/k{node}")).await.expect(204);
+        let original = call(site, &format!("GET /photos/k{node}?versionId=null")).await;
+        assert_eq!(original.body, "original");
+    }
+    stop(sites).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_new_bucket_is_usable_in_every_reachable_region() {
+    let certificates = Cluster::new("dev");
+    let sites = two_lagging_regions(&certificates).await;
+    let [eu @ .., us] = &sites[..] else { unreachable!() };
+    let reaches_us = |site: &Site| {
+        let context = site.node.context();
+        let (peer, now) = (&context.peers[0], context.clock.tick());
+        peer.is_heard(now, context.silence_ms()) && !context.connections(&peer.region()).is_empty()
+    };
+    converge(&eu[0], us).await;
+    for (node, site) in eu.iter().enumerate() {
+        until(async || reaches_us(site)).await;
+        put(site, &format!("/new-{node}"), "").await;
+        put(us, &format!("/new-{node}/k"), "").await;
+    }
+    stop(sites).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn concurrent_changes_to_different_bucket_settings_all_succeed() {
+    let certificates = Cluster::new("dev");
+    let sites = two_regions(&certificates).await;
+    let changes = [
+        ("versioning", ENABLED),
+        (
+            "tagging",
+            "<Tagging><TagSet><Tag><Key>a</Key><Value>b</Value></Tag></TagSet></Tagging>",
+        ),
+        (
+            "cors",
+            "<CORSConfiguration><CORSRule><AllowedMethod>GET</AllowedMethod>\
+             <AllowedOrigin>*</AllowedOrigin></CORSRule></CORSConfiguration>",
+        ),
+    ];
+    put(&sites[0], "/homed-in-eu", "").await;
+    let changing = changes.iter().zip(&sites).map(async |((name, body), site)| {
+        let changed = s3(site, &format!("PUT /homed-in-eu?{name}"), &[], body).await;
+        assert!(changed.status.is_success(), "{changed:?}");
+    });
+    join_all(changing).await;
+    for (name, _) in changes {
+        call(&sites[0], &format!("GET /homed-in-eu?{name}"))
+            .await
+            .expect(200);
+    }
+    stop(sites).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_upload_in_flight_keeps_the_original_once_versioning_is_enabled() {
+    let site = Site::alone().await;
+    put(&site, "/photos", "").await;
+    put(&site, "/photos/k", "original").await;
+    let enabling = async { drop(put(&site, "/photos?versioning", ENABLED).await) };
+    let written = slow_put(&site, "/photos/k", enabling).await.expect(200);
+    assert_ne!(written.header("x-amz-version-id"), "");
+    assert_eq!(call(&site, "GET /photos/k?versionId=null").await.body, "original");
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_upload_in_flight_does_not_reach_a_recreated_bucket() {
+    let site = Site::alone().await;
+    put(&site, "/photos", "").await;
+    let recreating = async {
+        call(&site, "DELETE /photos").await.expect(204);
+        put(&site, "/photos", "").await;
+    };
+    refused(
+        &slow_put(&site, "/photos/k", recreating).await,
+        404,
+        "NoSuchBucket",
+    );
+    call(&site, "GET /photos/k").await.expect(404);
+}
+
+#[tokio::test(start_paused = true)]
+async fn multipart_uploads_do_not_survive_their_bucket() {
+    let site = Site::alone().await;
+    put(&site, "/photos", "").await;
+    let upload = create_upload(&site, "k").await;
+    put(&site, &format!("{upload}&partNumber=1"), "part").await;
+    call(&site, "DELETE /photos").await.expect(204);
+    put(&site, "/photos", "").await;
+    assert!(texts(&call(&site, "GET /photos?uploads").await, "UploadId").is_empty());
+    refused(&call(&site, &format!("GET {upload}")).await, 404, "NoSuchUpload");
+    let now = site.node.context().clock.now();
+    site.objects.expire_all(lifecycle::rules, now).await;
+    let usage = api(&site, "GET /v1/data/photos", &[], "").await.json();
+    assert_eq!(usage["used_bytes"], 0);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_part_in_flight_is_rejected_once_its_upload_is_aborted() {
+    let site = Site::alone().await;
+    put(&site, "/photos", "").await;
+    let upload = create_upload(&site, "k").await;
+    let aborting = async { drop(call(&site, &format!("DELETE {upload}")).await.expect(204)) };
+    let late = slow_put(&site, &format!("{upload}&partNumber=1"), aborting).await;
+    refused(&late, 404, "NoSuchUpload");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_upload_is_either_completed_or_aborted() {
+    let certificates = Cluster::new("dev");
+    let sites = two_lagging_regions(&certificates).await;
+    let [eu @ .., us] = &sites[..] else { unreachable!() };
+    let upload = create_upload(&eu[0], "k").await;
+    let part = put(&eu[0], &format!("{upload}&partNumber=1"), "part").await;
+    let parts = format!(
+        "<CompleteMultipartUpload><Part><PartNumber>1</PartNumber><ETag>{}</ETag></Part>\
+         </CompleteMultipartUpload>",
+        part.header("etag")
+    );
+    // The failed attempt hands the upload over to the home region.
+    let complete = format!("POST {upload}");
+    s3(us, &complete, &[("if-match", "*")], &parts).await.expect(404);
+    put_delayed(us, "/photos/k").await;
+    s3(us, &complete, &[], &parts).await.expect(200);
+    refused(
+        &call(&eu[0], &format!("DELETE {upload}")).await,
+        404,
+        "NoSuchUpload",
+    );
+    stop(sites).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn lifecycle_rules_wait_for_changes_that_a_partitioned_region_may_have() {
+    let certificates = Cluster::new("dev");
+    let sites = two_regions(&certificates).await;
+    let [eu @ .., us] = &sites[..] else { unreachable!() };
+    let rules = "<LifecycleConfiguration><Rule><Status>Enabled</Status><Filter><Tag><Key>tmp</Key>\
+        <Value>1</Value></Tag></Filter><Expiration><Days>1</Days></Expiration></Rule>\
+        <Rule><Status>Enabled</Status><Filter/><NoncurrentVersionExpiration>\
+        <NoncurrentDays>1</NoncurrentDays></NoncurrentVersionExpiration></Rule></LifecycleConfiguration>";
+    put(us, "/photos?versioning", ENABLED).await;
+    put(us, "/photos?lifecycle", rules).await;
+    for target in ["PUT /photos/untagged", "PUT /photos/expired"] {
+        s3(us, target, &[("x-amz-tagging", "tmp=1")], "")
+            .await
+            .expect(200);
+    }
+    put(us, "/photos/restored", "").await;
+    let marker = call(us, "DELETE /photos/restored").await.expect(204);
+    converge(&eu[0], us).await;
+
+    set_partitioned(us, true).await;
+    let restore = format!(
+        "DELETE /photos/restored?versionId={}",
+        marker.header("x-amz-version-id")
+    );
+    for target in [restore.as_str(), "DELETE /photos/untagged?tagging"] {
+        call(&eu[0], target).await.expect(204);
+    }
+    let later = us
+        .node
+        .context()
+        .clock
+        .now()
+        .plus(Duration::from_secs(3 * 24 * 3600));
+    us.objects.expire_all(lifecycle::rules, later).await;
+    set_partitioned(us, false).await;
+    converge(&eu[0], us).await;
+    until(async || {
+        us.objects.expire_all(lifecycle::rules, later).await;
+        call(us, "HEAD /photos/expired").await.status == 404
+    })
+    .await;
+    assert_eq!(
+        texts(&call(us, "GET /photos").await, "Key"),
+        ["restored", "untagged"]
+    );
+    stop(sites).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_delete_wins_over_an_older_concurrent_put() {
+    let certificates = Cluster::new("dev");
+    let sites = two_regions(&certificates).await;
+    let [eu @ .., us] = &sites[..] else { unreachable!() };
+    for key in ["known", "batch", "by-id", "rewritten"] {
+        put(us, &format!("/photos/{key}"), "original").await;
+    }
+    converge(&eu[0], us).await;
+    set_partitioned(us, true).await;
+    for key in ["known", "batch", "by-id", "unseen"] {
+        put(us, &format!("/photos/{key}"), "older").await;
+    }
+    for key in ["known", "unseen", "rewritten", "by-id?versionId=null"] {
+        call(&eu[0], &format!("DELETE /photos/{key}")).await.expect(204);
+    }
+    let batch = "<Delete><Object><Key>batch</Key></Object></Delete>";
+    s3(&eu[1], "POST /photos?delete", &[], batch).await.expect(200);
+    put(us, "/photos/rewritten", "newer").await;
+    set_partitioned(us, false).await;
+    converge(&eu[0], us).await;
+
+    for site in [&eu[2], us] {
+        for listing in ["GET /photos", "GET /photos?versions"] {
+            assert_eq!(texts(&call(site, listing).await, "Key"), ["rewritten"]);
+        }
+        let region = site.node.region();
+        let admission = region.admit(0, None).unwrap();
+        let log = region
+            .conflicts(None, None, 100, &admission)
+            .await
+            .unwrap()
+            .conflicts;
+        let lost = log
+            .iter()
+            .filter(|entry| entry.reason == LossReason::ConcurrentDelete);
+        let mut lost: Vec<&str> = lost.map(|entry| entry.record.key.as_str()).collect();
+        lost.sort_unstable();
+        assert_eq!(lost, ["batch", "by-id", "known", "unseen"]);
+    }
+    call(us, "DELETE /photos/rewritten").await.expect(204);
+    let (region, bucket) = (us.node.region(), photos());
+    let usage = region
+        .usage(&bucket, &region.admit(0, None).unwrap())
+        .await
+        .unwrap();
+    assert!(
+        !usage.has_data() && usage.footprint > 0,
+        "only tombstones are charged"
+    );
+    call(us, "DELETE /photos").await.expect(204);
+    stop(sites).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_read_fails_before_the_status_line_when_a_later_chunk_is_unavailable() {
+    let certificates = Cluster::new("dev");
+    let sites = two_regions(&certificates).await;
+    let [eu @ .., us] = &sites[..] else { unreachable!() };
+    let chunk = limits::CHUNK_BYTES_MAX;
+    let bytes = content("a", 3 * chunk);
+    us.disk.set_full(true);
+    ask(&eu[0], "PUT /photos/k", &[], &bytes).await.expect(200);
+    converge(&eu[0], us).await;
+    assert!(
+        call(us, "GET /photos/k").await.body == bytes,
+        "another region has the chunks"
+    );
+    set_partitioned(us, true).await;
+    us.disk.set_full(false);
+    us.store("k", &bytes.slice(..chunk)).await;
+
+    let upload = create_upload(us, "copy").await;
+    let copy_part = format!("PUT {upload}&partNumber=1");
+    let [within, beyond] = [chunk - 1, chunk].map(|last| format!("bytes=5-{last}"));
+    let source = ("x-amz-copy-source", "/photos/k");
+    for (target, headers, status) in [
+        ("GET /photos/k", &[][..], 503),
+        ("GET /photos/k?partNumber=1", &[], 503),
+        ("GET /photos/k", &[("range", beyond.as_str())], 503),
+        ("GET /photos/k", &[("range", within.as_str())], 206),
+        ("PUT /photos/copy", &[source], 503),
+        (copy_part.as_str(), &[source], 503),
+    ] {
+        send(&us.node, target, headers, "").await.expect(status);
+    }
+    stop(sites).await;
+}

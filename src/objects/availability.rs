@@ -1,0 +1,75 @@
+//! Checks that the chunks of a read are obtainable before the response starts. Once the status line
+//! is sent, a missing chunk can only be reported by closing the connection.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use futures_util::stream::FuturesUnordered;
+use futures_util::{Stream, StreamExt as _};
+use tokio::time::timeout;
+
+use crate::context::admissions::Admission;
+use crate::context::errors::RegionError;
+use crate::context::pools::Queue;
+use crate::coordinator::ChunkSource;
+use crate::model::ids::PartitionId;
+use crate::model::limits;
+use crate::model::object::ChunkId;
+use crate::objects::Objects;
+
+/// Time that the nodes of this region get to respond before other regions are queried as well.
+const REGION_TIMEOUT: Duration = Duration::from_millis(500);
+/// Time after which an unresponsive node counts as not having the chunks.
+const CLUSTER_TIMEOUT: Duration = Duration::from_millis(limits::REQUEST_TIMEOUT_MS_DEFAULT);
+
+pub(super) fn chunks_unavailable() -> RegionError {
+    RegionError::unavailable(
+        "the bytes of the object have not come to this region yet, and no node that can be reached has them: try again later, or ask the region in which it was written",
+    )
+}
+
+impl Objects {
+    /// Fails unless each of `chunks` is on this node or on a reachable node.
+    pub(super) async fn check_available(
+        &self,
+        partition: PartitionId,
+        chunks: impl Stream<Item = Result<ChunkId, RegionError>> + Unpin,
+        admission: &Admission,
+    ) -> Result<(), RegionError> {
+        let mut pages = chunks.chunks(limits::CHUNK_PAGE_MAX);
+        while let Some(page) = pages.next().await {
+            let mut missing = page.into_iter().collect::<Result<BTreeSet<_>, _>>()?;
+            let local = vec![ChunkSource::Node(self.context().identity.node)];
+            self.remove_available(local, &mut missing).await;
+            for (includes_other_regions, limit) in [(false, REGION_TIMEOUT), (true, CLUSTER_TIMEOUT)] {
+                if !missing.is_empty() {
+                    let _permit = admission.acquire(Queue::ForwardedRequests).await;
+                    let sources = self.region.chunk_sources(partition, includes_other_regions);
+                    let _ = timeout(limit, self.remove_available(sources, &mut missing)).await;
+                }
+            }
+            if !missing.is_empty() {
+                return Err(chunks_unavailable());
+            }
+        }
+        Ok(())
+    }
+
+    /// Queries `sources` concurrently and removes the chunks that they have from `missing`.
+    async fn remove_available(&self, sources: Vec<ChunkSource>, missing: &mut BTreeSet<ChunkId>) {
+        let ids: Vec<ChunkId> = missing.iter().copied().collect();
+        let queries = sources
+            .iter()
+            .map(|source| self.region.which_chunks(source, &ids));
+        let mut responses: FuturesUnordered<_> = queries.collect();
+        while !missing.is_empty()
+            && let Some(response) = responses.next().await
+        {
+            for (id, is_stored) in ids.iter().zip(response.unwrap_or_default()) {
+                if is_stored {
+                    missing.remove(id);
+                }
+            }
+        }
+    }
+}

@@ -9,9 +9,9 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 use atoll::model::mutation::Mutation;
 use parking_lot::Mutex;
 
-use crate::corpus;
 use crate::evidence::Violation;
 use crate::mix::Mix;
+use crate::rollback;
 use crate::run::{Report, run};
 use crate::world::recorder::Events;
 
@@ -124,6 +124,34 @@ const REQUIRED_OF_GROUPS: [&str; 21] = [
     "strong operation answered by a new home",
 ];
 
+/// The kind of run that a campaign draws from each seed.
+#[derive(Debug, Clone, Copy)]
+pub enum Campaign {
+    /// The full workload under crashes, partitions and disk faults.
+    Faults { nodes: u64 },
+    /// Disks that are restored from snapshots.
+    Rollbacks,
+}
+
+impl Campaign {
+    /// Returns the run for a seed.
+    pub fn mix(self, seed: u64) -> Mix {
+        match self {
+            Self::Faults { nodes } => drawn(seed, nodes),
+            Self::Rollbacks => rollback::mix(seed),
+        }
+    }
+
+    /// Returns the situations that the campaign must reach, and after how many seeds.
+    fn required(self) -> (&'static [&'static str], u64) {
+        match self {
+            Self::Faults { nodes: 1 } => (&REQUIRED, SEEDS_THAT_REACH_ALL),
+            Self::Faults { .. } => (&REQUIRED_OF_GROUPS, SEEDS_THAT_REACH_ALL_OF_GROUPS),
+            Self::Rollbacks => (&rollback::REQUIRED, rollback::SEEDS_THAT_REACH_ALL),
+        }
+    }
+}
+
 /// What a campaign runs with a seed.
 pub fn drawn(seed: u64, nodes: u64) -> Mix {
     let mix = Mix {
@@ -152,17 +180,8 @@ pub fn judge(mix: &Mix) -> Report {
 }
 
 /// Runs one seed and shows everything.
-pub fn repeat(
-    seed: u64,
-    nodes: u64,
-    bug: Option<Mutation>,
-    logs: Option<tracing::Level>,
-    trace: Option<&Path>,
-) -> bool {
-    let mix = match bug {
-        Some(bug) => corpus::mix(seed, nodes, bug),
-        None => drawn(seed, nodes),
-    };
+pub fn repeat(mix: &Mix, bug: Option<Mutation>, logs: Option<tracing::Level>, trace: Option<&Path>) -> bool {
+    let seed = mix.seed;
     println!("{mix:#?}");
     if let Some(logs) = logs {
         tracing_subscriber::fmt()
@@ -170,7 +189,7 @@ pub fn repeat(
             .without_time()
             .init();
     }
-    let report = run(&mix, bug, Events::Kept);
+    let report = run(mix, bug, Events::Kept);
     show_failure(&report);
     if let Some(path) = trace
         && let Err(error) = std::fs::write(path, report.trace.join("\n"))
@@ -190,10 +209,10 @@ pub fn repeat(
 }
 
 /// Runs each seed twice; true when both runs had the same history, and nothing was found.
-pub fn twice(first: u64, nodes: u64, count: u64) -> bool {
+pub fn twice(first: u64, campaign: Campaign, count: u64) -> bool {
     let mut is_well = true;
     for seed in first..first + count {
-        let mix = drawn(seed, nodes);
+        let mix = campaign.mix(seed);
         let (once, again) = (run(&mix, None, Events::Kept), run(&mix, None, Events::Kept));
         if once.hash != again.hash {
             println!("seed {seed} had two histories: {} and {}", once.hash, again.hash);
@@ -215,11 +234,11 @@ pub fn twice(first: u64, nodes: u64, count: u64) -> bool {
 }
 
 /// Runs seeds for some minutes.
-pub fn for_minutes(nodes: u64, minutes: u64) -> bool {
+pub fn for_minutes(campaign: Campaign, minutes: u64) -> bool {
     let since_epoch = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
     // Seeds that nobody has run before, short enough to type.
     let first = since_epoch.as_secs() * 1000;
-    seeds(first..u64::MAX, nodes, Duration::from_secs(minutes * 60))
+    seeds(first..u64::MAX, campaign, Duration::from_secs(minutes * 60))
 }
 
 /// Does some work with each item, on all cores. Tells how often it went well.
@@ -241,11 +260,11 @@ pub fn on_all_cores<T>(items: impl Iterator<Item = T> + Send, work: impl Fn(T) -
 }
 
 /// Runs seeds for so long at most; true when nothing was found.
-pub fn seeds(seeds: Range<u64>, nodes: u64, time: Duration) -> bool {
+pub fn seeds(seeds: Range<u64>, campaign: Campaign, time: Duration) -> bool {
     let begun = Instant::now();
     let tally = Mutex::new(Tally::default());
     on_all_cores(seeds.take_while(|_| begun.elapsed() < time), |seed| {
-        let report = judge(&drawn(seed, nodes));
+        let report = judge(&campaign.mix(seed));
         let mut tally = tally.lock();
         tally.add(&report);
         if tally.runs.is_multiple_of(50) {
@@ -256,10 +275,7 @@ pub fn seeds(seeds: Range<u64>, nodes: u64, time: Duration) -> bool {
     });
     let tally = tally.into_inner();
     tally.show(begun.elapsed());
-    let (required, enough) = match nodes {
-        1 => (REQUIRED.as_slice(), SEEDS_THAT_REACH_ALL),
-        _ => (REQUIRED_OF_GROUPS.as_slice(), SEEDS_THAT_REACH_ALL_OF_GROUPS),
-    };
+    let (required, enough) = campaign.required();
     let mut missing = required.to_vec();
     missing.retain(|name| tally.situations.get(name).is_none_or(|count| *count == 0));
     for name in &missing {
@@ -325,6 +341,7 @@ pub fn show_failure(report: &Report) {
         println!("--- {violation}");
     }
     let nodes = match report.nodes {
+        _ if report.is_rollback => " --rollbacks".to_owned(),
         1 => String::new(),
         nodes => format!(" --nodes {nodes}"),
     };

@@ -7,6 +7,7 @@ use atoll::model::mutation::Mutation;
 
 use crate::campaign::{judge, on_all_cores, show_failure};
 use crate::mix::{COPIES, Coming, Comings, Faults, Mix};
+use crate::rollback;
 use crate::run::run;
 use crate::scenarios::{longer_than_the_log, rows_that_nobody_has_written};
 use crate::workload::Workload;
@@ -38,6 +39,13 @@ const OF_GROUPS: [Mutation; 13] = [
     Mutation::VoteAfterDropping,
 ];
 
+/// Bugs that show only when disks are restored from snapshots.
+const OF_ROLLBACKS: [Mutation; 3] = [
+    Mutation::SkipRecovery,
+    Mutation::IgnoreDivergence,
+    Mutation::TrustDiskWithoutPeers,
+];
+
 /// Bugs that are hunted in regions of several nodes, too, which do by other ways what a region of one does.
 const OF_BOTH: [Mutation; 1] = [Mutation::HandOverAtOnce];
 
@@ -48,6 +56,9 @@ const ELUSIVE: [Mutation; 2] = [Mutation::ForgetToldFloor, Mutation::PromiseByNe
 /// What a bug is looked for in: what the seed draws for regions of so many nodes, three for bugs of groups, with more of what
 /// some of them need than seeds draw, so that no hunt takes long.
 pub fn mix(seed: u64, nodes: u64, bug: Mutation) -> Mix {
+    if OF_ROLLBACKS.contains(&bug) {
+        return rollback::mix(seed);
+    }
     let nodes = if OF_GROUPS.contains(&bug) { 3 } else { nodes };
     let mut mix = Mix {
         comings: None,

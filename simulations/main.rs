@@ -26,6 +26,7 @@ mod mix;
 mod nodes;
 mod objects;
 mod operator;
+mod rollback;
 mod run;
 mod scenarios;
 mod uploads;
@@ -37,6 +38,8 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use clap::Parser;
+
+use crate::campaign::Campaign;
 
 /// As in the node itself: its tasks take and give back memory all the time.
 #[global_allocator]
@@ -58,6 +61,9 @@ struct Arguments {
     /// How many nodes each region has.
     #[arg(long, default_value_t = 1, conflicts_with_all = ["mutations", "scenarios"], value_parser = clap::value_parser!(u64).range(1..=5))]
     nodes: u64,
+    /// Restore disks from snapshots, in regions of one, three and five nodes.
+    #[arg(long, conflicts_with_all = ["nodes", "mutations", "scenarios", "bug"])]
+    rollbacks: bool,
     /// Run each seed twice, to see that both runs are the same.
     #[arg(long, conflicts_with_all = ["seed", "minutes", "mutations", "scenarios"])]
     twice: bool,
@@ -92,16 +98,23 @@ fn main() -> ExitCode {
         None => None,
     };
     let nodes = arguments.nodes;
+    let campaign = match arguments.rollbacks {
+        true => Campaign::Rollbacks,
+        false => Campaign::Faults { nodes },
+    };
     let is_well = match arguments.seed {
-        Some(seed) => campaign::repeat(seed, nodes, bug, arguments.logs, arguments.trace.as_deref()),
-        None if arguments.twice => campaign::twice(arguments.first, nodes, arguments.seeds),
+        Some(seed) => {
+            let mix = bug.map_or_else(|| campaign.mix(seed), |bug| corpus::mix(seed, nodes, bug));
+            campaign::repeat(&mix, bug, arguments.logs, arguments.trace.as_deref())
+        }
+        None if arguments.twice => campaign::twice(arguments.first, campaign, arguments.seeds),
         None if arguments.mutations || bug.is_some() => corpus::check(bug, nodes),
         None if arguments.scenarios => scenarios::run_all(),
         None => match arguments.minutes {
-            Some(minutes) => campaign::for_minutes(nodes, minutes),
+            Some(minutes) => campaign::for_minutes(campaign, minutes),
             None => {
                 let end = arguments.first + arguments.seeds;
-                campaign::seeds(arguments.first..end, nodes, Duration::MAX)
+                campaign::seeds(arguments.first..end, campaign, Duration::MAX)
             }
         },
     };

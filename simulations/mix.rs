@@ -9,6 +9,7 @@ use atoll::config::{ClusterConfig, StorageOptions};
 use atoll::model::limits;
 
 use crate::dice::Dice;
+use crate::rollback::Rollback;
 use crate::workload::Workload;
 use crate::world::disk::DiskSpeed;
 
@@ -129,6 +130,8 @@ pub struct Mix {
     pub comings: Option<Comings>,
     /// In named scenarios only.
     pub isolation: Option<Isolation>,
+    /// Replaces the usual workload and checkers with those of [`crate::rollback`].
+    pub rollback: Option<Rollback>,
     /// How long clients and faults go on.
     pub duration: Duration,
     /// Regions that are left alone settle within so long.
@@ -180,6 +183,7 @@ impl Mix {
             scrub_interval: StorageOptions::default().scrub_interval,
             comings: None,
             isolation: None,
+            rollback: None,
             duration: Duration::from_secs(dice.between(8, 25)),
             settle_time: SETTLE_TIME,
         }

@@ -56,6 +56,7 @@ pub struct Report {
     pub seed: u64,
     /// Of each region.
     pub nodes: u64,
+    pub is_rollback: bool,
     pub violations: Vec<Violation>,
     pub situations: BTreeMap<&'static str, u64>,
     /// The last events, and the hash of all; of none where they were dropped.
@@ -101,20 +102,18 @@ pub fn run(mix: &Mix, bug: Option<Mutation>, events: Events) -> Report {
         world.boot(site);
     }
     begin(mix, &mut world);
-    let uploads = Uploads::begin(mix, &mut world);
     let mut nodes = NodeOperator::new(mix, &world);
-    safety_phase(mix, &mut world, (&mut chaos, &mut nodes), &history);
-    let settled = liveness_phase(mix, &mut world, (&mut chaos, &mut nodes), &history);
-    if matches!(settled, Settled::After(_)) {
-        objects::check(mix, &mut world);
-        uploads.check(mix, &mut world);
-    }
-    if mix.expiring && matches!(settled, Settled::After(_)) {
-        expiry::check(mix, &mut world);
-    }
+    let mut expected = None;
+    let settled = match &mix.rollback {
+        Some(rollback) => {
+            expected = Some(rollback.run(mix, &mut world, &mut chaos));
+            liveness_phase(mix, &mut world, (&mut chaos, &mut nodes), &history)
+        }
+        None => run_workload(mix, &mut world, (&mut chaos, &mut nodes), &history),
+    };
     let finals = gather(&mut world, &history);
-    let simulated = world.now().elapsed();
-    let recorder = world.recorder().clone();
+    let (simulated, recorder) = (world.now().elapsed(), world.recorder().clone());
+    let outcome = expected.map(|expected| expected.observe(&world));
     drop(world);
     for panic in PANICS.take() {
         recorder.violated("panics", panic);
@@ -126,22 +125,47 @@ pub fn run(mix: &Mix, bug: Option<Mutation>, events: Events) -> Report {
         settled,
         ..record.evidence
     };
-    let study = Study::new(&evidence);
     let (mut violations, mut situations) = (record.violations, record.situations);
-    violations.extend(checkers::check_all(&study));
-    violations.extend(flags::check(&evidence));
-    situations.extend(checkers::situations::count(&study));
+    if let Some(outcome) = &outcome {
+        outcome.check(&evidence, &mut violations, &mut situations);
+    } else {
+        let study = Study::new(&evidence);
+        violations.extend(checkers::check_all(&study));
+        violations.extend(flags::check(&evidence));
+        situations.extend(checkers::situations::count(&study));
+    }
     Report {
         seed: mix.seed,
         nodes: mix.nodes,
+        is_rollback: outcome.is_some(),
         violations,
         situations,
         trace: record.trace,
         hash: record.hash,
-        operations: evidence.operations.len(),
+        operations: outcome.map_or(evidence.operations.len(), |outcome| outcome.acknowledged()),
         commits: evidence.logged.len(),
         simulated,
     }
+}
+
+/// Runs the clients under faults, heals the cluster, and checks objects and expiring records.
+fn run_workload(
+    mix: &Mix,
+    world: &mut World,
+    (chaos, nodes): (&mut Chaos, &mut NodeOperator),
+    history: &History,
+) -> Settled {
+    let uploads = Uploads::begin(mix, world);
+    safety_phase(mix, world, (chaos, nodes), history);
+    let settled = liveness_phase(mix, world, (chaos, nodes), history);
+    if matches!(settled, Settled::After(_)) {
+        objects::check(mix, world);
+        uploads.check(mix, world);
+    }
+    if mix.expiring && matches!(settled, Settled::After(_)) {
+        expiry::check(mix, world);
+    }
+    settled
 }
 
 /// The paths between the nodes of a mix.

@@ -20,7 +20,7 @@ struct Scenario {
     must_reach: &'static [&'static str],
 }
 
-const SCENARIOS: [Scenario; 25] = [
+const SCENARIOS: [Scenario; 26] = [
     Scenario {
         name: "a-day-apart",
         about: "a region is cut off for 24 hours under load: queues and memory stay bounded, then all converge",
@@ -146,6 +146,12 @@ const SCENARIOS: [Scenario; 25] = [
         about: "seed 139 of three nodes: a follower starts again, and asks how far its entries are agreed on",
         mix: || of_three_copies(139),
         must_reach: &["partition led anew"],
+    },
+    Scenario {
+        name: "snapshot-over-a-diverged-replica",
+        about: "rollback seed 20: an intact node has the only copy of a write, and the new leader sends it a snapshot",
+        mix: || crate::rollback::mix(20),
+        must_reach: &["chunk of a snapshot stored", "copy of a partition given up"],
     },
     Scenario {
         name: "longer-than-the-log",

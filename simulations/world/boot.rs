@@ -258,6 +258,7 @@ impl Boot {
             raft_entries_kept: self.machine.raft_entries_kept,
             begin_empty: false,
             is_named: false,
+            new_incarnation: false,
             tracing: TraceOptions::default(),
             access: AccessRules::default(),
             audit: None,

@@ -112,6 +112,17 @@ impl SimDisk {
         page.expect("memory can be read").entries
     }
 
+    /// Copies the store, as a crash-consistent snapshot of a virtual disk does.
+    pub fn snapshot(&self) -> WriteSet {
+        let mut image = WriteSet::new();
+        for family in Family::ALL {
+            for (key, value) in self.all(family) {
+                image.put(family, &key, &value);
+            }
+        }
+        image
+    }
+
     /// Whether bytes are on their way that are not safe.
     pub fn is_writing(&self) -> bool {
         self.state.lock().unsynced.is_some()

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use atoll::config::ClusterConfig;
 use atoll::model::agreement::MemberId;
 use atoll::model::ids::{PartitionCount, PartitionId, RegionId};
-use atoll::ports::store::{Family, Store};
+use atoll::ports::store::{Durability, Family, Store, WriteSet};
 use atoll::storage::{IDENTITY_KEY, Identity};
 use atoll::wire::keys::raft;
 use atoll::wire::raft::{StoredApplied, StoredMembers, decode_applied};
@@ -121,6 +121,14 @@ impl World {
         node.machine.disk = Arc::new(disk);
         node.machine.has_torn_tail = false;
         self.recorder().event(format_args!("{site} has a new disk"));
+    }
+
+    /// Replaces the disk of a stopped machine with a [snapshot](SimDisk::snapshot).
+    pub fn restore_disk(&mut self, site: Site, image: &WriteSet) {
+        self.replace_disk(site);
+        let store = self.machine(site).disk.contents();
+        let restored = store.write(std::slice::from_ref(image), Durability::Synced);
+        restored.expect("a new disk has no faults");
     }
 
     /// The member that a node is by its disk; none where that is empty.

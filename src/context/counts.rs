@@ -36,6 +36,8 @@ pub struct GroupCounts {
     pub snapshots_sent: Counter,
     /// Whole partitions that this node got from others.
     pub snapshots_received: Counter,
+    /// Diverged replicas that were dropped before the leader could merge their changes.
+    pub discarded_replicas: Counter,
 }
 
 /// How often concurrent changes met, by how that was resolved.

@@ -11,6 +11,7 @@ use crate::model::agreement::{Epoch, HomeWrite, HomeWrites};
 use crate::model::ids::{Namespace, PartitionId, RegionId};
 use crate::model::mutation::{self, Mutation};
 use crate::model::partition_set::PartitionScope;
+use crate::model::placement::SYSTEM_PARTITION;
 
 /// What stands in the way of being the home of a namespace. Whoever has named that knows it by a name of his own.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -24,6 +25,11 @@ pub enum NotHome {
     /// This region takes over and does not have everything yet.
     #[error("{home} takes over as the home region of the namespace and {waits_for}: try again")]
     TakingOver { home: RegionId, waits_for: String },
+    /// This region is the home, but may be missing writes that it lost in a rollback.
+    #[error(
+        "home region {0} has restarted and is recovering its latest writes from the other regions; retry the request"
+    )]
+    Recovering(RegionId),
 }
 
 impl NotHome {
@@ -97,6 +103,14 @@ pub(crate) fn check_home(
     let home = configuration.home_region.ok_or(NotHome::None)?;
     if home != context.identity.region && !mutation::is_on(Mutation::StrongAnywhere) {
         return Err(NotHome::Elsewhere(home));
+    }
+    // A decision based on rolled-back rows could grant a lock twice. The system partition may be
+    // missing the write that moved the home.
+    let mut partitions = scope
+        .partitions(context.identity.partitions)
+        .chain([SYSTEM_PARTITION]);
+    if partitions.any(|partition| context.is_missing_own_changes(partition)) {
+        return Err(NotHome::Recovering(home));
     }
     let Some(takeover) = configuration.takeover else {
         return Ok(());

@@ -32,6 +32,7 @@ pub mod peer_node;
 pub mod peer_region;
 pub mod policies;
 pub mod pools;
+pub mod salvage;
 pub(crate) mod status;
 pub mod tracer;
 pub mod views;

@@ -28,6 +28,7 @@ use crate::context::partition_table::PartitionTable;
 use crate::context::pauses::PauseTable;
 use crate::context::peer_node::{AnswerPeers, PeerNode};
 use crate::context::peer_region::PeerRegion;
+use crate::context::salvage::SalvageRequests;
 use crate::context::tracer::Tracer;
 use crate::model::agreement::OwnMembership;
 use crate::model::chunk::ChunkOwner;
@@ -126,6 +127,8 @@ pub struct NodeContext {
     pub fetches: Semaphore,
     /// How far this region is with what no log brings it.
     pub filling: Mutex<FillingProgress>,
+    /// Diverged replicas whose rows this node has to merge.
+    pub salvage: SalvageRequests,
     /// How far this node is with reading all its rows again.
     pub scrub: Mutex<ScrubProgress>,
     /// Somebody wants that at once.
@@ -201,7 +204,37 @@ impl NodeContext {
             return region.made_by(replica, partition, now, silence_ms);
         }
         let made = || self.partitions.read(partition, |view| view.vector.get(replica));
-        (*replica == self.name.replica()).then(made)
+        (*replica == self.replica(partition)).then(made)
+    }
+
+    /// Returns the replica ID under which this region writes to a partition. In a multi-node region
+    /// it depends on the term of the last leader known to this node.
+    pub fn replica(&self, partition: PartitionId) -> ReplicaId {
+        let replica = self.name.replica();
+        match self.groups.view(partition).leader {
+            Some((_, term)) if !self.groups.is_alone() => ReplicaId {
+                incarnation: term.incarnation(),
+                ..replica
+            },
+            _ => replica,
+        }
+    }
+
+    /// Returns whether this node is missing changes that its region lost in a rollback and that a
+    /// peer still has. Also true at startup, until the peers have responded or timed out.
+    pub fn is_missing_own_changes(&self, partition: PartitionId) -> bool {
+        if !self.name.is_confirmed() {
+            return true;
+        }
+        let own = self.replica(partition);
+        let is_missing = |peer: &Arc<PeerRegion>| {
+            let watermark = peer.watermark(partition);
+            let mut earlier = watermark
+                .iter()
+                .filter(|dot| dot.replica.region == own.region && dot.replica != own);
+            earlier.any(|dot| self.partitions.read(partition, |view| !view.vector.covers(&dot)))
+        };
+        self.groups.holds(partition) && self.peers.iter().any(is_missing)
     }
 
     /// Shows in the table of partitions whether this node holds one, for those who wait there. After each change of that.

@@ -3,7 +3,7 @@
 //!
 //! Locks are held for copies only, never over an await.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -55,6 +55,10 @@ pub struct PartitionView {
     pub differs_from_leader: bool,
     /// Other nodes of the region have it, and this one has no copy or not all of one yet.
     pub is_elsewhere: bool,
+    /// Regions that reported changes of the current incarnation which this region never made. They
+    /// discard new changes with those sequence numbers as duplicates, so their acknowledgments do
+    /// not count until the node restarts.
+    pub forked_from: BTreeSet<RegionId>,
 }
 
 impl PartitionView {

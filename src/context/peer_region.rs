@@ -168,7 +168,9 @@ impl PeerRegion {
         let told: Vec<Arc<Leads>> = self.links.iter().map(|link| link.leads()).collect();
         let leader = leadership::leader(told.iter().map(Arc::as_ref), partition)?;
         let leader = &self.links[leader];
-        let is_sure = leader.name() == Some(replica.incarnation) && leader.is_heard(now, silence_ms);
+        let term = leader.leads().term(partition)?;
+        let incarnation = leader.name().unwrap_or(term.incarnation());
+        let is_sure = incarnation == replica.incarnation && leader.is_heard(now, silence_ms);
         is_sure.then(|| self.watermark(partition).get(replica))
     }
 
@@ -264,6 +266,12 @@ impl PeerRegion {
         inner.lag.heard(now, vectors);
         inner.measure(now, silence_ms, partitions);
         link.heard(now);
+    }
+
+    /// Records everything that the leaders of some partitions have. See [`LagTracker::truncate`].
+    pub fn on_leader_vectors<'a>(&self, vectors: impl Iterator<Item = (PartitionId, &'a VersionVector)>) {
+        let mut inner = self.inner.lock();
+        vectors.for_each(|(partition, vector)| inner.lag.truncate(partition, vector));
     }
 
     /// This process itself did not run for so long: the region's silence was none.
@@ -397,9 +405,13 @@ pub fn majority(peers: &[Arc<PeerRegion>]) -> usize {
 }
 
 /// How many of the regions have durably applied a change. Regions, not nodes: two nodes of one region have the same copy.
-pub fn count_with(peers: &[Arc<PeerRegion>], partition: PartitionId, change: &Dot) -> usize {
+pub fn count_with<'a>(
+    peers: impl IntoIterator<Item = &'a Arc<PeerRegion>>,
+    partition: PartitionId,
+    change: &Dot,
+) -> usize {
     let has = |peer: &&Arc<PeerRegion>| peer.watermark(partition).covers(change);
-    peers.iter().filter(has).count()
+    peers.into_iter().filter(has).count()
 }
 
 /// All nodes of the regions.

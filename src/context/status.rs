@@ -8,6 +8,7 @@ use crate::context::peer_region::PeerRegion;
 use crate::context::views::{HealthView, LinkState, PeerView, StatusView};
 use crate::model::health::RegionState;
 use crate::model::limits;
+use crate::model::placement::SYSTEM_PARTITION;
 use crate::ports::clock::Clock as _;
 use crate::ports::link::Credentials;
 
@@ -24,7 +25,7 @@ pub(crate) fn status(context: &NodeContext, credentials: Credentials) -> StatusV
     StatusView {
         cluster: context.identity.cluster,
         region: context.identity.region,
-        incarnation: context.name.replica().incarnation.0,
+        incarnation: context.replica(SYSTEM_PARTITION).incarnation.0,
         node: context.identity.node,
         version: env!("CARGO_PKG_VERSION").to_owned(),
         state: health.state,

@@ -416,8 +416,12 @@ impl Execution<'_> {
                     }
                     is_news = false;
                 }
-                NotHome::TakingOver { .. } if !self.remaining().is_zero() => sleep(POLL).await,
-                NotHome::TakingOver { .. } => return Err(RegionError::unavailable(error.to_string())),
+                NotHome::TakingOver { .. } | NotHome::Recovering(_) if !self.remaining().is_zero() => {
+                    sleep(POLL).await
+                }
+                NotHome::TakingOver { .. } | NotHome::Recovering(_) => {
+                    return Err(RegionError::unavailable(error.to_string()));
+                }
                 // Another node of this region may have been told of it.
                 NotHome::None if is_news => {
                     is_news = false;

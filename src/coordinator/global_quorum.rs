@@ -29,21 +29,26 @@ impl LocalRegion {
         if mutation::is_on(Mutation::AnswerBeforeMajority) {
             return;
         }
-        let own = context.name.replica();
         for partition in self.partitions_of(scope) {
-            let mut last: Vec<Dot> = context.partitions.read(partition, |view| {
-                let made_here = |change: &Dot| change.replica.region == own.region;
+            // Of every incarnation: a retried write may have been committed by an earlier one.
+            let last: Vec<Dot> = context.partitions.read(partition, |view| {
+                let made_here = |change: &Dot| change.replica.region == context.identity.region;
                 view.vector.iter().filter(made_here).collect()
             });
-            // A change of this incarnation depends on those of earlier ones. Without one, a write that is repeated is theirs.
-            if last.iter().any(|change| change.replica == own) {
-                last.retain(|change| change.replica == own);
-            }
             loop {
                 let mut acknowledged = std::pin::pin!(context.acknowledged.notified());
                 // Before the look: an acknowledgement after it is not missed.
                 acknowledged.as_mut().enable();
-                let count = |change| 1 + peer_region::count_with(&context.peers, partition, change);
+                let forked = context
+                    .partitions
+                    .read(partition, |view| view.forked_from.clone());
+                let peers = || {
+                    context
+                        .peers
+                        .iter()
+                        .filter(|peer| !forked.contains(&peer.region()))
+                };
+                let count = |change| 1 + peer_region::count_with(peers(), partition, change);
                 let majority = peer_region::majority(&context.peers);
                 if last.iter().all(|change| count(change) >= majority) {
                     break;

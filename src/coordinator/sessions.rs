@@ -55,6 +55,11 @@ impl LocalRegion {
         }
         // Its own changes are here, unless it has never made them: the token is of an incarnation whose end was lost, or made up.
         self.wait_for_own_stamp(own, admission).await;
+        // After a rollback, a newer write can pass that check before the session's write is back.
+        let is_recovering = |partition| context.is_missing_own_changes(partition);
+        while own > Hlc::ZERO && self.partitions_of(scope).any(is_recovering) {
+            tokio::time::sleep(SHIPMENT_TIMEOUT).await;
+        }
         let covered = async {
             for partition in self.partitions_of(scope) {
                 let is_covered = |view: &PartitionView| {
@@ -118,7 +123,10 @@ impl LocalRegion {
         token
             .iter()
             .filter(|(region, stamp)| match *region == context.identity.region {
-                true => *stamp > context.partitions.own_through(),
+                true => {
+                    *stamp > context.partitions.own_through()
+                        || partitions.iter().any(|id| context.is_missing_own_changes(*id))
+                }
                 false => is_missing(*region, *stamp),
             })
             .map(|(region, _)| region)

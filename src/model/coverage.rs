@@ -10,7 +10,7 @@ use std::collections::{BTreeMap, VecDeque};
 use crate::model::hlc::Hlc;
 use crate::model::ids::RegionId;
 use crate::model::tick::Tick;
-use crate::model::vector::VersionVector;
+use crate::model::vector::{Dot, VersionVector};
 
 /// What another region has said of a partition in one heartbeat, by a node that leads it there. Each stands for itself,
 /// whichever node it is of: a leader tells the vector after it has looked at what it promises, so the vector has all that does
@@ -23,6 +23,15 @@ pub struct Said {
     pub through: Option<Hlc>,
     /// It said so after this tick of ours; none before it has heard of us.
     pub after: Option<Tick>,
+}
+
+impl Said {
+    /// Returns whether the region has moved to another incarnation without all the changes of an
+    /// earlier heartbeat. These changes were lost in a rollback and may never arrive.
+    fn abandons(&self, earlier: &Self) -> bool {
+        let is_new = |dot: Dot| earlier.vector.get(&dot.replica) == 0;
+        !self.vector.covers_all(&earlier.vector) && self.vector.iter().any(is_new)
+    }
 }
 
 /// The first that waits, so that a busy partition gets anywhere, and the last.
@@ -63,6 +72,7 @@ impl Coverage {
     pub fn hear(&mut self, region: RegionId, said: Said, applied: &VersionVector) {
         let peer = self.0.entry(region).or_default();
         peer.advance(applied);
+        peer.waiting.retain(|earlier| !said.abandons(earlier));
         // What holds already need not wait behind what does not yet: of several nodes one may be behind another, and then
         // its word, which is true all the same, must not take the other one's place.
         if applied.covers_all(&said.vector) {

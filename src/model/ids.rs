@@ -74,6 +74,24 @@ impl Incarnation {
         Self(seconds.max(least))
     }
 
+    /// Returns the last incarnation that a new one must follow, given that `self` is the latest
+    /// known to be in use and `clock` is the incarnation that would start now.
+    ///
+    /// Uniqueness after a rollback normally comes from the clock. If the clock is far behind `self`,
+    /// every restore of the same snapshot would continue at `self + 1`, so `random` picks a gap.
+    #[must_use]
+    pub fn skip_if_ahead_of(self, clock: Self, random: u64) -> Self {
+        const CLOCK_ERROR_SECONDS: u32 = 10;
+        const GAP_MAX: u64 = 4096;
+        if self.0.saturating_sub(clock.0) <= CLOCK_ERROR_SECONDS {
+            return self;
+        }
+        Self(
+            self.0
+                .saturating_add(u32::try_from(random % GAP_MAX).unwrap_or_default()),
+        )
+    }
+
     /// When it began, by the clock of whoever began it.
     #[must_use]
     pub fn begun(self) -> WallTime {

@@ -120,11 +120,17 @@ pub enum Mutation {
     AnswerBeforeChunk,
     /// An upload does not pin its chunks until its row refers to them.
     ForgetPins,
+    /// A restarted node rejoins its Raft groups with the state on its disk.
+    SkipRecovery,
+    /// A follower accepts entries from a leader that is missing entries the follower has committed.
+    IgnoreDivergence,
+    /// A single-node region keeps its incarnation when a peer region is unreachable at startup.
+    TrustDiskWithoutPeers,
 }
 
 impl Mutation {
     /// All of them.
-    pub const ALL: [Self; 58] = [
+    pub const ALL: [Self; 61] = [
         Self::AnswerBeforeSync,
         Self::AcknowledgeOnArrival,
         Self::SkipDependencies,
@@ -183,6 +189,9 @@ impl Mutation {
         Self::ForgetReferences,
         Self::AnswerBeforeChunk,
         Self::ForgetPins,
+        Self::SkipRecovery,
+        Self::IgnoreDivergence,
+        Self::TrustDiskWithoutPeers,
     ];
 }
 

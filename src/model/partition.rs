@@ -111,9 +111,9 @@ impl PartitionState {
     ) -> Result<(), CommitRefusal> {
         let (origin, first) = (commit.origin, commit.stamped(0).dot);
         let applied = self.vector.get(&origin);
-        // `>=`: earlier incarnations are other replicas, whose changes a restored region gets back from its peers.
-        let is_own = origin.region == own.region && origin.incarnation >= own.incarnation;
-        if is_own && commit.last_seq() > applied {
+        // A restored region recovers the changes of its other incarnations from its peers. They can
+        // be later than the current incarnation if the clock was restored along with the disk.
+        if origin == own && commit.last_seq() > applied {
             return Err(CommitRefusal::OwnReplica { first, applied });
         }
         for Change { record, .. } in &commit.changes {

@@ -129,9 +129,10 @@ fn own_changes_that_were_lost_are_not_taken_back_under_the_same_name() {
         origin: second,
         ..commit("a", 1, 1, &[])
     };
-    assert!(
-        check(replica("a"), &of_second).is_err(),
-        "this region has been replaced"
+    assert_eq!(
+        check(replica("a"), &of_second),
+        Ok(()),
+        "of a later incarnation, lost in a rollback that also set the clock back"
     );
 }
 

@@ -56,9 +56,28 @@ impl fmt::Debug for RaftNodeId {
     }
 }
 
-/// Counts the elections of a group; 0 before the first.
+/// A Raft term; 0 before the first election.
+///
+/// The last six decimal digits count elections. The digits before them are the incarnation under
+/// which the leader of the term writes (decision 0046).
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Serialize, Deserialize)]
 pub struct Term(pub u64);
+
+impl Term {
+    const PER_INCARNATION: u64 = 1_000_000;
+
+    /// Returns the lowest term of an incarnation.
+    #[must_use]
+    pub fn first_of(incarnation: Incarnation) -> Self {
+        Self(u64::from(incarnation.0) * Self::PER_INCARNATION)
+    }
+
+    /// Returns the incarnation under which the leader of this term writes.
+    #[must_use]
+    pub fn incarnation(self) -> Incarnation {
+        Incarnation(u32::try_from(self.0 / Self::PER_INCARNATION).unwrap_or(u32::MAX))
+    }
+}
 
 /// Position of an entry in a group's raft log; counts from 0 without gaps. Not that in the partition log, which keeps
 /// commits for longer (see [`LogIndex`](crate::model::ids::LogIndex)).

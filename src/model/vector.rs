@@ -9,7 +9,7 @@ use crdts::{CmRDT, CvRDT, VClock};
 use serde::{Deserialize, Serialize};
 
 use crate::model::hlc::WallTime;
-use crate::model::ids::{ReplicaId, Seq};
+use crate::model::ids::{Incarnation, RegionId, ReplicaId, Seq};
 
 /// Names one change: the `seq`-th of its replica in its partition.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
@@ -107,6 +107,16 @@ impl VersionVector {
         begun.max().unwrap_or_default()
     }
 
+    /// Returns the latest incarnation of `region` that has an entry.
+    #[must_use]
+    pub fn last_incarnation(&self, region: RegionId) -> Option<Incarnation> {
+        let replicas = self.iter().map(|dot| dot.replica);
+        replicas
+            .filter(|id| id.region == region)
+            .map(|id| id.incarnation)
+            .max()
+    }
+
     /// How many replicas have an entry.
     #[must_use]
     pub fn len(&self) -> usize {
@@ -149,7 +159,6 @@ impl fmt::Debug for VersionVector {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::model::ids::Incarnation;
     use crate::model::samples_test::{replica, vector};
 
     #[test]

@@ -32,6 +32,7 @@ use crate::context::own_name::OwnName;
 use crate::context::partition_table::PartitionTable;
 use crate::context::pauses::PauseTable;
 use crate::context::peer_node::AnswerPeers;
+use crate::context::salvage::SalvageRequests;
 use crate::context::tracer::{TraceOptions, Tracer};
 use crate::context::{NodeContext, NodeIdentity};
 use crate::coordinator::{LocalParts, LocalRegion, RenderMetrics};
@@ -92,6 +93,8 @@ pub struct NodePorts {
     pub begin_empty: bool,
     /// The region makes changes under its name already, since the process has started.
     pub is_named: bool,
+    /// Forces a multi-node region to start a new incarnation.
+    pub new_incarnation: bool,
     /// Which requests are followed, and who gets their spans.
     pub tracing: TraceOptions,
     /// Who may use the node.
@@ -143,13 +146,14 @@ impl Assembly {
         surface: NodeSurface,
     ) -> Result<Self, StartError> {
         let (network, begin_empty) = (Arc::clone(&ports.network), ports.begin_empty);
+        let new_incarnation = ports.new_incarnation;
         let joined = join_region(cluster, identity, &ports).await?;
         let context = Arc::new(make_context(cluster, identity, ports, &joined)?);
         let (root, partitions) = spawn_partitions(&context).await?;
         let shippers = spawn_shippers(&context, &partitions, &root).await?;
         spawn_retention(&context, &partitions, &root).await?;
 
-        let groups = make_groups(cluster, &context, &partitions)?;
+        let groups = make_groups(cluster, &context, &partitions, new_incarnation)?;
         let region = Arc::new(LocalRegion::new(LocalParts {
             context: Arc::clone(&context),
             partitions: Arc::clone(&partitions),
@@ -336,7 +340,7 @@ fn make_context(
             partitions: cluster.partitions,
             incarnation: joined.replica.incarnation,
         },
-        // Among several nodes the others have what was agreed on, and a region without peers has nobody to ask.
+        // A multi-node region takes its incarnation from the Raft term instead (decision 0046).
         name: OwnName::new(
             joined.replica,
             joined.membership.is_some() || peers.is_empty() || ports.is_named,
@@ -366,6 +370,7 @@ fn make_context(
         homes: Homes::default(),
         fetches: Semaphore::new(limits::FETCHES_MAX),
         filling: Mutex::default(),
+        salvage: SalvageRequests::default(),
         scrub: Mutex::default(),
         scrub_wanted: Notify::new(),
         acknowledged: Notify::new(),

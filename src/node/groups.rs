@@ -5,8 +5,10 @@ use std::sync::Arc;
 use crate::config::ClusterConfig;
 use crate::context::NodeContext;
 use crate::model::hlc::Hlc;
+use crate::model::ids::Incarnation;
 use crate::node::start_error::StartError;
 use crate::partition::PartitionHandle;
+use crate::ports::clock::Clock as _;
 use crate::ports::store::Family;
 use crate::region::{MultiRaft, MultiRaftParts};
 use crate::storage::partition::ReadError;
@@ -18,6 +20,7 @@ pub(super) fn make_groups(
     cluster: &ClusterConfig,
     context: &Arc<NodeContext>,
     partitions: &Arc<[PartitionHandle]>,
+    forces_new_incarnation: bool,
 ) -> Result<Option<Arc<MultiRaft>>, StartError> {
     let Some(membership) = &context.membership else {
         return Ok(None);
@@ -32,6 +35,7 @@ pub(super) fn make_groups(
         let own = membership.own;
         tracing::error!(region = %context.identity.region, %own, "this node was removed from its region, and answers nothing");
     }
+    let started = Incarnation::begin(context.clock.now(), None);
     Ok(Some(MultiRaft::new(MultiRaftParts {
         own: membership.own,
         initial_members: membership.initial_members.clone(),
@@ -40,5 +44,8 @@ pub(super) fn make_groups(
         context: Arc::clone(context),
         partitions: Arc::clone(partitions),
         floor: floor.unwrap_or(Hlc::ZERO),
+        // The current second may have been used just before the restart.
+        earliest_incarnation: membership.replica.max(Incarnation(started.0.saturating_add(1))),
+        forces_new_incarnation,
     })))
 }

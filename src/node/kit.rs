@@ -84,6 +84,7 @@ pub(crate) fn ports_on(store: &Arc<MemoryStore>) -> NodePorts {
         begin_empty: false,
         // Else it would ask the other regions first.
         is_named: true,
+        new_incarnation: false,
         tracing: TraceOptions::default(),
         access: AccessRules::default(),
         audit: None,

@@ -390,6 +390,8 @@ fn show_groups(page: &mut Page, context: &NodeContext) {
         .counter("snapshots_sent", counts.snapshots_sent.get());
     page.about("Whole partitions that this node got from others of its region")
         .counter("snapshots_received", counts.snapshots_received.get());
+    page.about("Replicas that diverged in a rollback and were dropped with unmerged changes")
+        .counter("replicas_discarded", counts.discarded_replicas.get());
 }
 
 /// Of a store that cannot be asked nothing is shown; `status` says what is wrong.

@@ -36,33 +36,26 @@ pub(super) async fn open_store(
         now,
     };
     let (folder, new_incarnation) = (options.data.clone(), options.new_incarnation);
-    // A torn end of the log is nearly always a write that nobody was told of. If the disk has lied, an acknowledged one is
-    // gone, and its dots would be given out twice: for whoever has a region to itself a new incarnation costs one vector entry
-    // and is safe in both cases. A member of groups would be out for good, and agreement trusts fsync anyway (decision 0008).
+    // A torn log tail is nearly always an unacknowledged write, but a disk that ignored an fsync
+    // looks the same, so a single-node region starts a new incarnation (decision 0008). The identity
+    // of a Raft member must not change: its region starts new incarnations through Raft (decision 0046).
     // Opening replays the write-ahead log, which blocks on the disk.
     let opened = tokio::task::spawn_blocking(move || -> Result<OpenedStore, StartError> {
         let (store, report) = RocksStore::open(&folder, config)?;
         let mut identity = check_or_create(&store, &folder, &expected)?;
         let is_torn = report.truncated_tail.is_some();
         let is_member = stored_bootstrap(&store)?.region_in_use().is_some();
-        if is_torn && is_member && !new_incarnation {
+        if is_torn && is_member {
             tracing::warn!(
                 node = %identity.node,
-                "the write-ahead log ended in a write that was not finished, which nobody was told of; this node goes on with what its region has agreed on"
+                "dropped an incomplete record at the end of the write-ahead log; the other nodes of the region have every committed write"
             );
-        } else if new_incarnation || is_torn {
+        } else if !is_member && (new_incarnation || is_torn) {
             identity = bump_incarnation(&store, &folder, now, None)?;
-            if !is_member {
-                tracing::warn!(
-                    region = %identity.region, incarnation = identity.incarnation.0,
-                    "this region goes on as a new incarnation; what the old one has lost comes back as far as other regions' logs still have it"
-                );
-            } else {
-                tracing::warn!(
-                    node = %identity.node, incarnation = identity.incarnation.0,
-                    "this node begins a new incarnation: it is no member of its region any more, unless that is not bootstrapped yet"
-                );
-            }
+            tracing::warn!(
+                region = %identity.region, incarnation = identity.incarnation.0,
+                "this region continues as a new incarnation and recovers any lost changes from the other regions"
+            );
         }
         store.forget_torn_tail()?;
         let store = Arc::new(store);

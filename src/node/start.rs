@@ -263,6 +263,7 @@ impl Ground {
             raft_entries_kept: limits::RAFT_ENTRIES_KEPT,
             begin_empty: self.options.begin_empty,
             is_named: self.is_named,
+            new_incarnation: self.options.new_incarnation && !self.is_named,
             tracing: self.options.tracing.clone(),
             access,
             audit: Some(Arc::clone(&self.audit)),

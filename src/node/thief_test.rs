@@ -305,14 +305,17 @@ async fn a_thief_that_claims_changes_of_others_neither_stops_them_nor_makes_them
     session.control.sender.send(heartbeat.encode()).await.unwrap();
     let eu = context.peer(&"eu".parse().unwrap()).unwrap();
     let acknowledged = || eu.watermark(partition()).get(&own);
-    until(|| acknowledged() > 0 && scene.breaches(Breach::UnmadeChanges) > 0).await;
+    until(|| scene.breaches(Breach::UnmadeChanges) > 0).await;
     for member in ["after", "later"] {
         scene.add(member).await;
     }
     assert_eq!(context.name.replica(), own);
     let view = context.partitions.view(partition());
     assert_eq!((view.stopped, view.vector.get(&own)), (None, 3));
-    assert_eq!(acknowledged(), 1, "what was made later is still to be sent");
+    assert_eq!(acknowledged(), 0, "the claim must not count toward a quorum");
+    assert_eq!(view.forked_from, [eu.region()].into());
+    let reasons = context.health.look(context).reasons.join("; ");
+    assert!(reasons.contains("--new-incarnation"), "{reasons}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -17,10 +17,11 @@ use crate::model::digest::{Digest, RowHasher};
 use crate::model::entry::RowsStep;
 use crate::model::hlc::WallTime;
 use crate::model::idempotency::{NotDecided, WriteResult};
-use crate::model::ids::{PartitionId, RegionId};
+use crate::model::ids::{PartitionId, RegionId, ReplicaId};
 use crate::model::limits;
 use crate::model::mutation::{self, Mutation};
 use crate::model::partition::PartitionState;
+use crate::model::raft::Term;
 use crate::model::replication::inbox::{Inbox, Taken};
 use crate::model::usage::allowance;
 use crate::model::vector::Dot;
@@ -139,6 +140,16 @@ impl PartitionEngine {
             && self.inbox.is_empty()
             && self.maintenance.is_empty()
             && !self.replication.has_work()
+    }
+
+    /// Returns the replica ID for local writes. A Raft leader takes the incarnation from its term.
+    pub(super) fn replica(&self) -> ReplicaId {
+        let replica = self.context.name.replica();
+        let epoch = self.replication.epoch();
+        ReplicaId {
+            incarnation: epoch.map_or(replica.incarnation, |epoch| Term(epoch.term).incarnation()),
+            ..replica
+        }
     }
 
     /// What comes next, if nothing is on its way to the disk.
@@ -306,7 +317,7 @@ impl PartitionEngine {
             }
             if next
                 .only_in
-                .is_some_and(|epoch| !self.replication.leads_in(epoch))
+                .is_some_and(|epoch| self.replication.epoch() != Some(epoch))
             {
                 let _ = next.reply.send(Err(self.not_leader()));
                 continue;
@@ -329,7 +340,7 @@ impl PartitionEngine {
             .map(|transaction| transaction.changes_max())
             .sum();
         let hlc = self.context.hybrid_clock.stamp(now, changes_max.max(1) as u64);
-        builder.add_writes(self.context.name.replica(), hlc, now, transactions)
+        builder.add_writes(self.replica(), hlc, now, transactions)
     }
 
     /// What clients write must not add to namespaces that have used up their quotas. Commits of other regions may: all have to come to the
@@ -461,7 +472,7 @@ impl PartitionEngine {
 
     /// A write that is followed is durable, with the last own commit.
     fn tell_committed(&self, write: &WriteTrace) {
-        let replica = self.context.name.replica();
+        let replica = self.replica();
         let seq = self.state.vector.get(&replica);
         // What has changed nothing in an empty partition is in no commit.
         let last = (seq > 0).then_some(Dot { replica, seq });

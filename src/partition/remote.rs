@@ -78,7 +78,7 @@ impl PartitionEngine {
             self.context.breaches.note(Breach::FarFuture, &source, &drift);
             return Err((RewindReason::Clock, drift.to_string()));
         }
-        let (own, count) = (self.context.name.replica(), self.context.identity.partitions);
+        let (own, count) = (self.replica(), self.context.identity.partitions);
         let checked = self.state.check_remote(own, count, &offered.commit);
         checked.map_err(poison)?;
         let held = self.inbox.offer(&self.state.vector, offered, source, tick);
@@ -112,7 +112,7 @@ impl PartitionEngine {
 
     /// A peer has these changes. Returns what to fetch.
     pub(super) fn catch_up(&mut self, holder: RegionId, vector: &VersionVector) -> Vec<Missing> {
-        let own = self.context.name.replica();
+        let own = self.replica();
         let mut missing = Vec::new();
         if self.trouble.is_some() || !self.is_in_charge() {
             return missing;
@@ -123,8 +123,8 @@ impl PartitionEngine {
             if seq <= applied {
                 continue;
             }
-            // `>=`: earlier incarnations are other replicas, whose changes come back from the peers.
-            if replica.region == own.region && replica.incarnation >= own.incarnation {
+            // The region's other incarnations are separate replicas, whose changes are fetched.
+            if replica == own {
                 // The name may have been lost, and then this region makes changes under another one soon. And what was agreed on others
                 // of the region may have applied, and passed on, while it waits for this disk.
                 if self.context.name.is_confirmed() && !self.replication.is_behind(self.in_flight.is_some()) {
@@ -150,6 +150,9 @@ impl PartitionEngine {
         self.said_lost.retain(|_, said| !vector.covers(said));
         let (partition, applied) = (self.partition, vector.get(&last.replica));
         if self.said_lost.insert(holder, last).is_none() {
+            self.context.partitions.update(partition, |view| {
+                view.forked_from.insert(holder);
+            });
             let detail = format!(
                 "it has {last} in partition {partition}, of which this region has made {applied} only"
             );

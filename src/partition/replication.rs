@@ -145,12 +145,12 @@ impl Replication {
         }
     }
 
-    pub(super) fn leads_in(&self, epoch: Epoch) -> bool {
-        let leadership = match self {
+    /// Returns the epoch in which this node leads the Raft group, if it does.
+    pub(super) fn epoch(&self) -> Option<Epoch> {
+        match self {
             Self::Solo => None,
-            Self::Raft(member) => member.leadership.as_ref(),
-        };
-        leadership.is_some_and(|leadership| leadership.epoch == epoch)
+            Self::Raft(member) => member.leadership.as_ref().map(|leadership| leadership.epoch),
+        }
     }
 
     /// Whether something that this node has proposed has no outcome yet.

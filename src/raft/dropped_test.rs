@@ -88,6 +88,18 @@ impl GroupMachine for Alone {
 }
 
 impl VotePolicy for Alone {
+    fn is_recovered(&self, _: PartitionId) -> bool {
+        true
+    }
+
+    fn required_log(&self, _: PartitionId) -> Option<crate::model::agreement::recovery::LogPosition> {
+        None
+    }
+
+    fn on_vote_blocked(&self, _: PartitionId) {}
+
+    fn on_diverged(&self, _: PartitionId, _: StoredVote) {}
+
     fn begins(&self, _: PartitionId, _: Option<Epoch>) {}
 
     fn saw(&self, _: PartitionId, _: Epoch) {}
@@ -297,7 +309,14 @@ async fn a_snapshot_that_openraft_has_not_heard_of_is_taken_when_it_comes_again(
 
     let vote = Vote::new_committed(3, node("n1")).into();
     let id = SnapshotId(1);
-    let installed = group.answer(GroupRequest::Install { id, vote, applied }).await;
+    let installed = group
+        .answer(GroupRequest::Install {
+            id,
+            vote,
+            applied,
+            vector: Default::default(),
+        })
+        .await;
     assert!(
         matches!(installed, Ok(GroupAnswer::Installed(_))),
         "{installed:?}"

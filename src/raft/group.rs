@@ -102,12 +102,13 @@ pub struct Group {
     pub(super) partition: PartitionId,
     pub(super) own: MemberId,
     pub(super) raft: Raft<GroupTypes>,
-    policy: Arc<dyn VotePolicy>,
+    pub(super) policy: Arc<dyn VotePolicy>,
+    pub(super) store: Arc<dyn Store>,
     machine: Arc<dyn GroupMachine>,
     told: Arc<CommittedTold>,
     sizes: EntrySizes,
     /// The last entry of copies that this node has given up: others may have counted on it.
-    had: Option<LogId>,
+    pub(super) had: Option<LogId>,
 }
 
 impl std::fmt::Debug for Group {
@@ -168,10 +169,19 @@ impl Group {
             });
         }
         let vote = log.read_vote().await.map_err(|error| failed(&error))?;
+        let has_led = |vote: &Vote| vote.committed && vote.leader_id.node_id == parts.own.into();
+        // Openraft would resume the leadership, and reuse log IDs if the disk was rolled back.
+        if let Some(vote) = vote
+            .filter(has_led)
+            .filter(|_| !parts.policy.is_recovered(partition))
+        {
+            let candidacy = Vote::new(vote.leader_id.term, vote.leader_id.node_id);
+            log.save_vote(&candidacy).await.map_err(|error| failed(&error))?;
+        }
         parts.policy.begins(partition, vote.as_ref().and_then(epoch_of));
-        let told = Arc::new(CommittedTold::default());
+        let (told, store) = (Arc::new(CommittedTold::default()), Arc::clone(&parts.store));
         let (peers, sizes) = (parts.peers(&told, &log), log.sizes.clone());
-        let machine = StateMachine::new(partition, parts.store, Arc::clone(&parts.machine), applied);
+        let machine = StateMachine::new(partition, Arc::clone(&store), Arc::clone(&parts.machine), applied);
         let raft = Raft::new(
             RaftNodeId::from(parts.own),
             Arc::new(config(parts.entries_kept)),
@@ -186,6 +196,7 @@ impl Group {
             own: parts.own,
             raft,
             policy: parts.policy,
+            store,
             machine: parts.machine,
             told,
             sizes,
@@ -337,10 +348,10 @@ impl Group {
             partition: self.partition,
             why,
         };
-        // `<`: with the last one itself it has all that it had.
-        if self.raft.data_metrics().borrow().last_log < self.had {
+        let last = self.raft.data_metrics().borrow().last_log;
+        if self.longer_log_than(last).is_some() {
             return Err(failed(
-                "it lacks entries of a copy that it has given up".to_owned(),
+                "its log is missing entries that it may have acknowledged".to_owned(),
             ));
         }
         let stood = self.raft.trigger().elect().await;
@@ -377,6 +388,8 @@ impl Group {
                 entries,
                 committed,
             } => {
+                let ids = previous.into_iter().chain(entries.iter().map(|entry| entry.id));
+                self.check_leader(vote, ids, None).await?;
                 let vote = Vote::from(vote);
                 if let Some(epoch) = epoch_of(&vote) {
                     self.policy.saw(self.partition, epoch);
@@ -409,7 +422,16 @@ impl Group {
                 due.map(GroupAnswer::SnapshotDue)
                     .map_err(|NotApplied(why)| NoAnswer(why))
             }
-            GroupRequest::Install { id, vote, applied } => self.install(id, Vote::from(vote), &applied).await,
+            GroupRequest::Install {
+                id,
+                vote,
+                applied,
+                vector,
+            } => {
+                self.check_leader(vote, applied.last.into_iter(), Some(&vector))
+                    .await?;
+                self.install(id, Vote::from(vote), &applied).await
+            }
             GroupRequest::ReadIndex
             | GroupRequest::Execute(_)
             | GroupRequest::DrainHome
@@ -421,6 +443,8 @@ impl Group {
             | GroupRequest::Members
             | GroupRequest::Groups(_)
             | GroupRequest::Pauses(_)
+            | GroupRequest::Survey(_)
+            | GroupRequest::Salvage { .. }
             | GroupRequest::Committed(_) => Err(NoAnswer("this is not for openraft".to_owned())),
         }
     }
@@ -446,14 +470,13 @@ impl Group {
 
     async fn vote(&self, rpc: VoteRequest<RaftNodeId>) -> Result<GroupAnswer, NoAnswer> {
         let candidate = epoch_of(&rpc.vote).ok_or_else(|| NoAnswer("a vote for nobody".to_owned()))?;
-        // `<`: as openraft compares with the log that is there.
-        let lacks_entries = rpc.last_log_id < self.had;
-        if lacks_entries || !self.policy.may_vote(self.partition, candidate) {
+        let longer_log = self.longer_log_than(rpc.last_log_id);
+        if longer_log.is_some() || !self.policy.may_vote(self.partition, candidate) {
             // With what this node has voted for, so that the candidate does not go on below it.
             return Ok(GroupAnswer::Voted {
                 vote: self.raft.server_metrics().borrow().vote.into(),
                 is_granted: false,
-                last: self.had.filter(|_| lacks_entries).map(Into::into),
+                last: longer_log,
                 voter: self.own,
                 floor: Hlc::ZERO,
             });

@@ -11,6 +11,7 @@ mod machine;
 mod network;
 mod ports;
 mod recent;
+mod recovery;
 mod sending;
 mod sizes;
 mod status;

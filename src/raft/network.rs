@@ -203,7 +203,7 @@ impl RaftNetwork<GroupTypes> for RaftPeer {
         if is_told && rpc.entries.is_empty() {
             return Ok(AppendEntriesResponse::Success);
         }
-        let committed = rpc.leader_commit.filter(|_| !is_told);
+        let (committed, previous) = (rpc.leader_commit.filter(|_| !is_told), rpc.prev_log_id);
         let last = rpc.entries.last().map(|entry| entry.log_id).or(rpc.prev_log_id);
         let timeout = match rpc.entries.is_empty() {
             true => HEARTBEAT_TIMEOUT,
@@ -227,7 +227,19 @@ impl RaftNetwork<GroupTypes> for RaftPeer {
                     AppendEntriesResponse::Success
                 }
                 Appended::Upto(id) => AppendEntriesResponse::PartialSuccess(id.map(LogId::from)),
-                Appended::Conflict => AppendEntriesResponse::Conflict,
+                Appended::Conflict => {
+                    if self
+                        .matching
+                        .take_if(|matching| previous <= Some(*matching))
+                        .is_some()
+                    {
+                        tracing::warn!(
+                            partition = %self.partition, node = %member.node,
+                            "a follower has lost Raft entries that it had acknowledged; replicating them again"
+                        );
+                    }
+                    AppendEntriesResponse::Conflict
+                }
                 Appended::HigherVote(vote) => AppendEntriesResponse::HigherVote(vote.into()),
             }),
             _ => Err(self.unexpected().into()),

@@ -6,12 +6,13 @@ use std::time::Duration;
 use async_trait::async_trait;
 use bytes::Bytes;
 
+use crate::model::agreement::recovery::LogPosition;
 use crate::model::agreement::{Epoch, MemberId};
 use crate::model::hlc::Hlc;
 use crate::model::ids::PartitionId;
 use crate::model::raft::RaftIndex;
 use crate::wire::group::{CommittedUpto, GroupAnswer, GroupRequest};
-use crate::wire::raft::{StoredApplied, StoredEntry};
+use crate::wire::raft::{StoredApplied, StoredEntry, StoredVote};
 use crate::wire::snapshot::SnapshotId;
 
 /// Why another member has not answered.
@@ -105,6 +106,19 @@ pub trait VotePolicy: Send + Sync + 'static {
 
     /// That is durable, or nobody knows.
     fn adopted(&self, floor: Hlc, is_durable: bool);
+
+    /// Returns whether this node has finished [recovery](crate::model::agreement::recovery) in the
+    /// group. Before that, it must not lead, vote or accept entries.
+    fn is_recovered(&self, partition: PartitionId) -> bool;
+
+    /// Returns the end of the longest log that was reported during recovery.
+    fn required_log(&self, partition: PartitionId) -> Option<LogPosition>;
+
+    /// Records that [`Self::required_log`] has blocked a vote, for this node or for another.
+    fn on_vote_blocked(&self, partition: PartitionId);
+
+    /// Records that the log of `leader` conflicts with an entry that this node has committed.
+    fn on_diverged(&self, partition: PartitionId, leader: StoredVote);
 }
 
 /// A vote that was allowed. The policy hears what came of it also when nobody waits for the answer any more, as when the connection is

@@ -39,7 +39,7 @@ impl Sending {
             .await
             .map_err(no_answer)?
             .map_err(no_answer)?;
-        let applied = source.applied().clone();
+        let (applied, vector) = (source.applied().clone(), source.vector().clone());
         self.told.note(applied.last.map(|id| id.index.0));
         let mut chunk = Bytes::new();
         loop {
@@ -57,7 +57,12 @@ impl Sending {
             (source, sent) = self.blocking.run(read).await.map_err(no_answer)?;
             chunk = sent.map_err(no_answer)?.bytes;
         }
-        let request = GroupRequest::Install { id, vote, applied };
+        let request = GroupRequest::Install {
+            id,
+            vote,
+            applied,
+            vector,
+        };
         match self.ask(member, request).await? {
             GroupAnswer::Installed(vote) => Ok(vote),
             _ => Err(unexpected(member)),

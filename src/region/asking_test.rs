@@ -28,6 +28,8 @@ impl Asker {
             incarnation: Incarnation(1),
         });
         let raft = MultiRaft::new(MultiRaftParts {
+            earliest_incarnation: crate::model::ids::Incarnation::FIRST,
+            forces_new_incarnation: false,
             own: members[0],
             initial_members: members.into(),
             factor: ReplicationFactor::of_region(None, members.len()).unwrap(),

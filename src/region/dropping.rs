@@ -40,6 +40,7 @@ pub(super) async fn tidy(raft: Arc<MultiRaft>) {
     loop {
         tokio::time::sleep(INTERVAL).await;
         raft.leave_unwanted().await;
+        raft.resolve_divergences().await;
         // The task that runs such a group goes on from there.
         let stopping = raft
             .leaving()
@@ -101,6 +102,11 @@ impl MultiRaft {
 
     /// The vote of the leader who says that this node is no member; none if it is one, or nobody says so.
     async fn told_to_leave(&self, partition: PartitionId) -> Option<StoredVote> {
+        // A diverged replica is dropped although the node stays a member.
+        let divergence = self.lock().groups[usize::from(partition.0)].divergence.take();
+        if let Some(divergence) = divergence.filter(|divergence| divergence.is_resolved) {
+            return Some(divergence.leader);
+        }
         if mutation::is_on(Mutation::DropUnasked) {
             let vote = self.context.store.get(Family::Raft, &raft::vote(partition));
             return decode_vote(&vote.ok()??).ok();
@@ -135,7 +141,7 @@ pub(super) async fn give_up(raft: &MultiRaft, partition: PartitionId) {
             tokio::time::sleep(Duration::from_millis(limits::STORE_REOPEN_INTERVAL_MS)).await;
             wait_for_store(context, partition).await;
         }
-        tracing::info!(%region, %partition, "this node has given up its copy of the partition, which others have");
+        tracing::info!(%region, %partition, "dropped this node's replica of the partition");
     }
     while !handle.go_on().await && !handle.is_abandoned() {
         tokio::time::sleep(PAUSE).await;

@@ -11,6 +11,7 @@
 //! - `pauses`: links that operators have paused, told to the other nodes.
 //! - `peers`: what the connections between the nodes are for: heartbeats, the bootstrap, requests.
 //! - `requests`: who leads a partition, its writes there, and how far reads must wait.
+//! - `recovery`, `divergence`: rejoining groups after a restart, and replacing replicas after a rollback.
 //! - `run`: the tasks that keep groups going.
 //! - `group_members`: who is in which group.
 //! - `commit_index`: how far groups have agreed, told to the other nodes.
@@ -21,6 +22,7 @@
 pub mod asking;
 pub mod bootstrap;
 mod commit_index;
+mod divergence;
 mod dropping;
 mod group_members;
 mod handing_over;
@@ -30,6 +32,7 @@ mod multi_raft;
 mod node_health;
 mod pauses;
 pub(crate) mod peers;
+mod recovery;
 mod requests;
 mod run;
 mod service;

@@ -19,6 +19,7 @@ use crate::region::membership::carry_out;
 use crate::region::multi_raft::MultiRaft;
 use crate::region::node_health;
 use crate::region::pauses::spread_pauses;
+use crate::region::recovery::{abandon_required_log, recover};
 use crate::region::service::{ToPartition, vote_policy};
 use crate::wire::group::GroupRequest;
 
@@ -56,6 +57,7 @@ impl GroupTasks {
         for handle in raft.partitions.iter() {
             tasks.spawn(run(Arc::clone(raft), handle.partition()));
         }
+        tasks.spawn(recover(Arc::clone(raft)));
         tasks.spawn(tend(Arc::clone(raft)));
         tasks.spawn(spread_pauses(Arc::clone(raft)));
         tasks.spawn(node_health::ask_all(Arc::clone(raft)));
@@ -129,6 +131,9 @@ async fn tend(raft: Arc<MultiRaft>) {
             for due in raft.steps() {
                 tokio::spawn(carry_out(Arc::clone(&raft), due));
             }
+        }
+        for group in raft.blocked_groups() {
+            tokio::spawn(abandon_required_log(Arc::clone(&raft), group));
         }
         for group in raft.to_confirm() {
             tokio::spawn(confirm(Arc::clone(&raft), group));

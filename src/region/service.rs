@@ -10,6 +10,7 @@ use parking_lot::{Mutex, RwLock};
 
 use crate::context::NodeContext;
 use crate::context::breaches::Breach;
+use crate::model::agreement::recovery::LogPosition;
 use crate::model::agreement::{Epoch, MemberId};
 use crate::model::hlc::Hlc;
 use crate::model::ids::{NodeId, PartitionId};
@@ -18,9 +19,11 @@ use crate::partition::{Arrived, PartitionHandle, PartitionMessage};
 use crate::peers::service::AnswerError;
 use crate::ports::error_chain;
 use crate::raft::{Agreed, GroupMachine, GroupNetwork, NoAnswer, NotApplied, VotePolicy};
+use crate::region::divergence::Divergence;
 use crate::region::multi_raft::MultiRaft;
 use crate::storage::partition::{Place, SnapshotError, SnapshotReceiver};
 use crate::wire::group::{CommittedUpto, GroupAnswer, GroupRequest};
+use crate::wire::raft::StoredVote;
 use crate::wire::snapshot::SnapshotId;
 
 impl MultiRaft {
@@ -61,6 +64,8 @@ impl MultiRaft {
             GroupRequest::DrainHome => self.answer_drain_home(partition).await?,
             GroupRequest::Yield { epoch, next } => self.answer_yield(partition, epoch, next).await,
             GroupRequest::ChangeNode { node, change } => self.answer_change(node, change).await,
+            GroupRequest::Survey(partitions) => self.answer_survey(from, partitions).await,
+            GroupRequest::Salvage { term, vector } => self.answer_salvage(from, partition, term, vector),
             GroupRequest::Members => self.answer_members().await,
             GroupRequest::Groups(wanted) => GroupAnswer::Groups(self.led_groups(wanted).await),
             request @ (GroupRequest::Append { .. }
@@ -157,6 +162,29 @@ impl VotePolicy for MultiRaft {
 
     fn adopted(&self, floor: Hlc, is_durable: bool) {
         self.adopted(floor, is_durable);
+    }
+
+    fn is_recovered(&self, partition: PartitionId) -> bool {
+        self.lock().groups[usize::from(partition.0)].recovery.is_finished
+    }
+
+    fn required_log(&self, partition: PartitionId) -> Option<LogPosition> {
+        self.lock().groups[usize::from(partition.0)].recovery.required_log
+    }
+
+    fn on_vote_blocked(&self, partition: PartitionId) {
+        let now = self.now();
+        let mut state = self.lock();
+        let recovery = &mut state.groups[usize::from(partition.0)].recovery;
+        recovery.blocked_since.get_or_insert(now);
+    }
+
+    fn on_diverged(&self, partition: PartitionId, leader: StoredVote) {
+        let mut state = self.lock();
+        let divergence = &mut state.groups[usize::from(partition.0)].divergence;
+        if divergence.is_none_or(|known| known.leader != leader && !known.is_resolved) {
+            *divergence = Some(Divergence::new(leader));
+        }
     }
 }
 

@@ -19,8 +19,9 @@ use tokio::time::timeout;
 
 use crate::context::NodeContext;
 use crate::context::peer_node::PeerNode;
+use crate::context::salvage::SalvageRequest;
 use crate::model::entry::RowsStep;
-use crate::model::ids::{PartitionId, RegionId};
+use crate::model::ids::{Incarnation, PartitionId, RegionId};
 use crate::model::limits;
 use crate::model::mutation::{self, Mutation};
 use crate::model::replication::filling::{Filling, catch_up, fill};
@@ -162,7 +163,15 @@ impl Filler {
             Naming::Wait => return,
             Naming::Keep => own.incarnation,
             Naming::BeginAnew { after, why } => {
+                // Recovered changes can be of a later incarnation than the stored one.
+                let last = |id| {
+                    context
+                        .partitions
+                        .read(id, |view| view.vector.last_incarnation(own.region))
+                };
+                let after = context.partitions.ids().filter_map(last).fold(after, Ord::max);
                 let (store, now) = (Arc::clone(&context.store), context.clock.now());
+                let after = after.skip_if_ahead_of(Incarnation::begin(now, None), context.boot_id);
                 let begin =
                     move || bump_incarnation(store.as_ref(), Path::new("of this node"), now, Some(after));
                 let begun = context.blocking.run(begin).await;
@@ -201,6 +210,8 @@ impl Filler {
             let missing = missing.filter(|_| !hidden.into_iter().any(mutation::is_on));
             if !context.groups.is_filled(partition) {
                 due.push((partition, None));
+            } else if let Some(request) = self.salvage_request(partition) {
+                due.push((partition, Some(request.vector)));
             } else if let Some(missing) = missing {
                 let since = *self.missing_since.entry(partition).or_insert(now);
                 let last = Dot {
@@ -223,6 +234,16 @@ impl Filler {
         due
     }
 
+    /// Returns the diverged replica in this region whose rows the partition still has to merge.
+    fn salvage_request(&self, partition: PartitionId) -> Option<SalvageRequest> {
+        let context = &self.context;
+        let request = context.salvage.get(partition, context.clock.tick())?;
+        let is_merged = context
+            .partitions
+            .read(partition, |view| view.vector.covers_all(&request.vector));
+        (!is_merged && context.groups.decides(partition)).then_some(request)
+    }
+
     /// So many partitions have nothing, and others get what they lack.
     fn show(&self, empty: usize, behind: usize) {
         let context = &self.context;
@@ -236,7 +257,7 @@ impl Filler {
     fn plan(&mut self, due: Vec<(PartitionId, Option<VersionVector>)>, answers: &Answers) -> Plan {
         let (mut plan, mut waits_for) = (Plan::default(), Vec::new());
         let (mut has_nothing, mut is_behind) = (0, 0);
-        let now = self.context.clock.tick();
+        let (now, region) = (self.context.clock.tick(), self.context.identity.region);
         let waited_ms = now.millis_since(self.started);
         // In which nobody is asked: what has failed rests.
         let mut resting = None;
@@ -249,10 +270,17 @@ impl Filler {
                 // Another one may have it whole.
                 told.sort_by_key(|(region, _)| *region == failure.source);
             }
+            if let Some(request) = missing.as_ref().and_then(|_| self.salvage_request(partition)) {
+                is_behind += 1;
+                if failure.is_none_or(|failure| failure.is_over(now)) {
+                    plan.sources.push((partition, region, request.connection));
+                }
+                continue;
+            }
             let filling = match &missing {
                 None => {
                     has_nothing += 1;
-                    fill(self.context.identity.region, &told)
+                    fill(region, &told)
                 }
                 Some(missing) => match catch_up(&told, missing) {
                     Some(source) => {
@@ -283,7 +311,8 @@ impl Filler {
         let mut progress = self.context.filling();
         progress.waits_for = waits_for;
         // Clients are sent there meanwhile.
-        progress.source = plan.sources.first().map(|(_, source, _)| *source).or(resting);
+        let mut sources = plan.sources.iter().map(|(_, source, _)| *source);
+        progress.source = sources.find(|source| *source != region).or(resting);
         drop(progress);
         plan
     }

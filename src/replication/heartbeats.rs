@@ -66,6 +66,7 @@ impl Links {
         let named = vectors.iter().map(|(partition, _)| *partition);
         let named = named.chain(heartbeat.leads.iter().flat_map(Leads::named));
         exist("a heartbeat", named, self.context.identity.partitions)?;
+        let has_leads = heartbeat.leads.is_some();
         if let Some(leads) = heartbeat.leads.take() {
             told.leads = Some(Arc::new(leads));
         }
@@ -91,6 +92,12 @@ impl Links {
             self.leaders_changed(&peer.region);
         }
         told.vectors.extend(vectors);
+        if has_leads {
+            let empty = VersionVector::new();
+            let led = self.context.partitions.ids().filter(|id| leads.contains(*id));
+            let led = led.map(|partition| (partition, told.vector(partition).unwrap_or(&empty)));
+            peer.region.on_leader_vectors(led);
+        }
         peer.link.set_heard_ping(Some(heartbeat.own));
         self.take_promise(&peer.region, &leads, heartbeat, told);
         self.catch_up_through(&peer.region, told);
@@ -215,10 +222,8 @@ impl Links {
         missing: VersionVector,
         losses: &mut LossWatch,
     ) -> VersionVector {
-        let own = self.context.name.replica();
-        // `>=`: earlier incarnations are other replicas, whose changes come back from the peers.
-        let is_own =
-            |dot: &Dot| dot.replica.region == own.region && dot.replica.incarnation >= own.incarnation;
+        let own = self.context.replica(partition);
+        let is_own = |dot: &Dot| dot.replica == own;
         if self.context.groups.is_alone() {
             return missing;
         }

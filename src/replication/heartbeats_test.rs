@@ -208,7 +208,7 @@ async fn a_node_among_several_has_lost_something_only_if_it_leads_and_goes_on_le
         last
     };
     assert_eq!(hear_until(&node, 0, 10_000).await, [], "it is behind");
-    node.lead(P, 2, 0);
+    node.lead(P, Term::first_of(has[0].replica.incarnation).0, 0);
     let limit = limits::OWN_LOSS_AFTER_MS;
     let doubtful = [(eu(), vector(&[earlier]))];
     assert_eq!(hear_until(&node, 10_000, 10_000 + limit).await, doubtful);

@@ -222,6 +222,7 @@ impl TestNode {
             entropy,
         );
         let context = Arc::new(NodeContext {
+            salvage: Default::default(),
             identity,
             name: OwnName::new(dot.replica, true),
             hybrid_clock: HybridClock::default(),

@@ -4,6 +4,7 @@
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
+use crate::model::agreement::recovery::ReplicaReport;
 use crate::model::agreement::{ChangeNodeError, Epoch, MemberId, Members, NodeChange};
 use crate::model::entry::Entry;
 use crate::model::health::NodeHealth;
@@ -11,7 +12,7 @@ use crate::model::hlc::Hlc;
 use crate::model::ids::{NodeId, PartitionId, RegionId};
 use crate::model::partition_set::PartitionSet;
 use crate::model::pauses::LinkPause;
-use crate::model::raft::{RaftIndex, RaftNodeId};
+use crate::model::raft::{RaftIndex, RaftNodeId, Term};
 use crate::model::vector::VersionVector;
 use crate::wire::codec::{self, DecodeError};
 use crate::wire::raft::{StoredApplied, StoredEntry, StoredLogId, StoredMembers, StoredVote};
@@ -69,6 +70,8 @@ pub enum GroupRequest {
         vote: StoredVote,
         /// How far the group is with it.
         applied: StoredApplied,
+        /// Version vector of the snapshot.
+        vector: VersionVector,
     },
     /// To the leader of the region's group: change what a node is for.
     ChangeNode {
@@ -94,6 +97,41 @@ pub enum GroupRequest {
     Health,
     /// To any node, of no partition: what is the highest stamp of an own commit that you have?
     OwnThrough,
+    /// From a restarted node to any node: report the Raft state of these partitions.
+    Survey(PartitionSet),
+    /// To the leader: merge the changes of the sender's replica, which has diverged from the
+    /// leader's log.
+    Salvage {
+        /// The leader's term when the divergence was detected.
+        term: Term,
+        /// Version vector of the replica.
+        vector: VersionVector,
+    },
+}
+
+/// A node's response to [`GroupRequest::Survey`].
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct NodeReport {
+    /// The responding node.
+    pub member: MemberId,
+    /// One report for each requested group that is running on the node.
+    pub replicas: Vec<(PartitionId, ReplicaReport)>,
+    /// The other nodes from which the responding node receives heartbeats.
+    pub reachable: Vec<NodeId>,
+}
+
+/// A leader's response to [`GroupRequest::Salvage`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub enum SalvageProgress {
+    /// The leader has every change of the diverged replica.
+    Done,
+    /// The leader is merging the replica's rows.
+    InProgress,
+    /// The leader cannot commit a merge until the diverged replica has been replaced.
+    NoQuorum {
+        /// Number of changes that the replica has and the leader does not.
+        missing_changes: u64,
+    },
 }
 
 /// A group as its leader has it.
@@ -189,6 +227,10 @@ pub enum GroupAnswer {
     OwnThrough(Hlc),
     /// To any: the node has no groups yet, and has done nothing.
     Starting,
+    /// To `Survey`.
+    Surveyed(NodeReport),
+    /// To `Salvage`.
+    Salvage(SalvageProgress),
 }
 
 /// What a leader proposes.
@@ -225,6 +267,8 @@ impl GroupRequest {
             | Self::TellAgain
             | Self::Groups(_)
             | Self::Health
+            | Self::Survey(_)
+            | Self::Salvage { .. }
             | Self::OwnThrough => None,
         }
     }

@@ -84,6 +84,7 @@ fn requests_come_back_as_they_were() {
             id: SnapshotId(5),
             vote: vote(),
             applied: StoredApplied::default(),
+            vector: VersionVector::new(),
         },
         GroupRequest::ChangeNode {
             node: "n2".parse().unwrap(),

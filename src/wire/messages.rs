@@ -182,7 +182,8 @@ pub struct Heartbeat {
     /// What the sender leads in its region, for which alone it can promise; none when it is what it has told last on this
     /// connection. Always told first.
     pub leads: Option<Leads>,
-    /// The incarnation under which its region makes changes; none while that is not sure.
+    /// The incarnation of a single-node region, once it is confirmed. A multi-node region sends
+    /// `None`, because the terms in `leads` contain its incarnations.
     pub name: Option<Incarnation>,
 }
 

@@ -1,6 +1,5 @@
-//! A region comes back on an empty disk, or on an old one: it is another replica then, and what it had sent comes back to it.
+//! A region comes back on an empty disk: it is another replica then, and what it had sent comes back to it.
 
-use std::path::Path;
 use std::sync::Arc;
 
 use crate::harness::{Cluster, Region, check, wait_until};
@@ -147,50 +146,5 @@ async fn an_empty_region_waits_for_a_region_that_may_have_its_data() {
     ap.start().await;
     assert_eq!(us.get("k").await.unwrap(), b"v");
     cluster.converged().await;
-    cluster.stop_and_verify().await;
-}
-
-fn copy_folder(from: &Path, to: &Path) {
-    std::fs::create_dir_all(to).unwrap();
-    for entry in std::fs::read_dir(from).unwrap() {
-        let entry = entry.unwrap();
-        let target = to.join(entry.file_name());
-        if entry.file_type().unwrap().is_dir() {
-            copy_folder(&entry.path(), &target);
-        } else {
-            std::fs::copy(entry.path(), target).unwrap();
-        }
-    }
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn a_disk_that_was_set_back_while_its_peers_are_away_costs_no_acknowledged_write() {
-    let cluster = Cluster::of_single_nodes().await;
-    let us = cluster.us();
-    us.put("early", "v").await;
-    us.stop().await;
-    let snapshot = cluster.folder().join("snapshot");
-    copy_folder(&us.data(), &snapshot);
-    us.start().await;
-    for number in 0..50 {
-        us.put(&format!("before-{number}"), "v").await;
-    }
-    cluster.converged().await;
-    for region in cluster.regions() {
-        region.stop().await;
-    }
-    std::fs::remove_dir_all(us.data()).unwrap();
-    copy_folder(&snapshot, &us.data());
-    us.start().await;
-    for number in 0..50 {
-        us.put(&format!("after-{number}"), "v").await;
-    }
-    cluster.eu().start().await;
-    cluster.ap().start().await;
-    cluster.converged().await;
-    for region in cluster.regions() {
-        let keys = region.keys("shop").await;
-        assert_eq!(keys.len(), 101, "{}: {keys:?}", region.id);
-    }
     cluster.stop_and_verify().await;
 }

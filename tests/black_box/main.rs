@@ -45,6 +45,7 @@ mod refusals;
 mod relays;
 mod restarts;
 mod retention;
+mod rollbacks;
 mod scripts;
 mod supervised;
 mod traces;

@@ -50,7 +50,10 @@ pub(crate) struct ServeArgs {
     /// all the same.
     #[arg(long, value_name = "REGION=HOST:PORT", value_parser = parse_peer)]
     peer: Vec<(RegionId, HostPort)>,
-    /// Go on as a new incarnation of the region: after its disk has lost writes, or was restored from a copy
+    /// Start a new incarnation of the region
+    ///
+    /// A region does this automatically when its data directories may have been restored from a
+    /// snapshot. Use this option only if `atoll status` recommends it.
     #[arg(long)]
     new_incarnation: bool,
     /// Begin with no data, where no region of the cluster has any yet and others start later

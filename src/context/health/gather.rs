@@ -39,7 +39,9 @@ pub(super) fn gather(context: &NodeContext, now: Tick, commit: CommitDelay) -> (
         blockers,
         commit,
         missing: missing(context),
-        diverged: diverged(context).or_else(|| damaged(context)),
+        diverged: forked(context)
+            .or_else(|| diverged(context))
+            .or_else(|| damaged(context)),
         filling: context.filling().describe(now),
         leaderless: leaderless(&region),
         log_percent: u64::try_from(log_percent).unwrap_or(u64::MAX),
@@ -102,6 +104,19 @@ fn leaderless(region: &RegionOverview) -> Option<String> {
         })
         .collect();
     (!reasons.is_empty()).then(|| reasons.join("; "))
+}
+
+/// Describes a peer that holds changes of this incarnation which this region has no record of.
+fn forked(context: &NodeContext) -> Option<String> {
+    let table = &context.partitions;
+    let peer = table
+        .ids()
+        .find_map(|id| table.read(id, |view| view.forked_from.first().copied()))?;
+    Some(format!(
+        "{peer} reports changes from this region that this node has no record of, as happens when a virtual \
+         machine resumes from a memory snapshot; {peer} may discard new writes as duplicates. Restart this node \
+         with --new-incarnation, then run `atoll scrub --now`"
+    ))
 }
 
 /// With whom this region differs though both have the same changes.

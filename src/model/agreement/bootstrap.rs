@@ -42,7 +42,7 @@ use crate::model::tick::Tick;
 /// How a region of several nodes began: the same on all of them, for ever.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BootstrapRecord {
-    /// The incarnation of the region: with its name the actor of all dots.
+    /// The earliest incarnation under which the region may write.
     pub replica: Incarnation,
     /// The nodes, each in the incarnation of its data folder: the first voters of every group. At least two.
     pub members: BTreeSet<MemberId>,
@@ -85,7 +85,7 @@ impl fmt::Display for BootstrapRecord {
 pub struct OwnMembership {
     /// This node.
     pub own: MemberId,
-    /// The incarnation of the region: with its name the actor of all dots.
+    /// The earliest incarnation under which the region may write.
     pub replica: Incarnation,
     /// With whom the region was bootstrapped: the first voters of every group. Nobody, where this node came later.
     pub initial_members: BTreeSet<MemberId>,

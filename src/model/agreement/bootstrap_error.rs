@@ -22,7 +22,7 @@ pub enum BootstrapError {
     },
     /// The data folder says that it is of another incarnation, in which acknowledged writes may have been lost.
     #[error(
-        "the data folder of {own} was a member of its region as {was}: a new incarnation was begun after a torn end of the write-ahead log or with --new-incarnation, so it may lack what it has agreed to. The other nodes go on without it; `atoll node remove {}` on one of them, empty this data folder, start this node and `atoll node add {}`", own.node, own.node
+        "the data folder of {own} was a member of its region as {was}: its identity has changed since, so it may be missing entries that it acknowledged. The other nodes go on without it; `atoll node remove {}` on one of them, empty this data folder, start this node and `atoll node add {}`", own.node, own.node
     )]
     OtherIncarnation {
         /// This node.

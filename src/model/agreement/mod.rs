@@ -12,6 +12,7 @@
 //! - [`votes`]: what a voter promises a leader, and what a leader may conclude from it.
 //! - [`closed_timestamp`]: stamps that no later leader gives.
 //! - [`proposals`]: what became of a proposal that nobody answered.
+//! - [`recovery`]: how a restarted node rejoins a group, given that its disk may have been rolled back.
 //! - [`homes`]: writes under way that rely on the region being a home.
 
 pub mod bootstrap;
@@ -28,6 +29,7 @@ pub mod member;
 pub mod membership;
 pub mod placement;
 pub mod proposals;
+pub mod recovery;
 #[cfg(test)]
 mod safety_test;
 pub mod voters;

@@ -62,6 +62,17 @@ impl LagTracker {
         self.heard_at = Some(now);
     }
 
+    /// Stops waiting for changes that the peer's leader of a partition no longer has. The peer
+    /// advertised them, and lost them in a rollback before they were shipped.
+    pub fn truncate(&mut self, partition: PartitionId, leader: &VersionVector) {
+        let awaited = self.awaited.as_mut().map(|(_, vectors)| vectors);
+        for vectors in std::iter::once(&mut self.advertised).chain(awaited) {
+            if let Some(vector) = vectors.get_mut(&partition) {
+                vector.intersect(leader);
+            }
+        }
+    }
+
     /// The lag at `now`. `missing` counts what of a vector was not applied here; a peer silent for longer than `silence_ms` may have
     /// made changes that nobody has told.
     pub fn measure(

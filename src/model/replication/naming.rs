@@ -8,6 +8,7 @@
 
 use crate::model::ids::{Incarnation, RegionId, ReplicaId, Seq};
 use crate::model::limits;
+use crate::model::mutation::{self, Mutation};
 use crate::model::replication::filling::Told;
 
 /// What to do about the name.
@@ -76,6 +77,7 @@ pub fn decide(own: ReplicaId, partitions: &[OwnChanges], waited_ms: u64) -> Nami
         None => Naming::Keep,
         // `<`: so long is long enough.
         Some(_) if waited_ms < limits::NAMING_TIMEOUT_MS => Naming::Wait,
+        Some(_) if mutation::is_on(Mutation::TrustDiskWithoutPeers) => Naming::Keep,
         Some(region) => begin_anew(format!(
             "{region} does not say whether it has changes of {own} that this disk has lost"
         )),

@@ -159,16 +159,17 @@ impl Outbox {
     }
 
     /// Of a replica of this region only so much was made: the peer cannot have more, whatever it says. What is made later would else count as
-    /// acknowledged before it was sent.
-    pub fn bound(&mut self, partition: PartitionId, last: Dot) {
+    /// acknowledged before it was sent. Returns whether the peer had claimed more.
+    pub fn bound(&mut self, partition: PartitionId, last: Dot) -> bool {
         let Some(share) = self.shares.get_mut(usize::from(partition.0)) else {
-            return;
+            return false;
         };
-        // `>`: it may have all of it.
-        if share.watermark.get(&last.replica) > last.seq {
+        let claims_more = share.watermark.get(&last.replica) > last.seq;
+        if claims_more {
             share.watermark = share.watermark.without(&last.replica);
             share.watermark.merge(&[last].into_iter().collect());
         }
+        claims_more
     }
 
     /// The peer wants a partition again, from its watermark on, after `hold` if there is one.

@@ -95,7 +95,14 @@ impl MultiRaft {
         let (mut except, mut store) = (Vec::new(), None);
         let mut through = Hlc::ZERO;
         if is_mutual {
-            except = state.promises.acknowledge(now, sender, &leads);
+            let is_recovered = |id: &PartitionId| {
+                let group = state.groups.get(usize::from(id.0));
+                group.is_some_and(|group| group.recovery.is_finished)
+            };
+            let (promised, recovering): (BTreeMap<_, _>, BTreeMap<_, _>) =
+                leads.into_iter().partition(|(id, _)| is_recovered(id));
+            except = state.promises.acknowledge(now, sender, &promised);
+            except.extend(recovering.into_keys());
             store = state.floor.ask(heartbeat.through);
             through = state.floor.acknowledged();
         }

@@ -207,11 +207,12 @@ impl MultiRaft {
         for (partition, group) in (0..).map(PartitionId).zip(groups.iter_mut()) {
             // Who only learns, or knows nothing of the group yet, stands for nothing.
             let may_stand = group.members.nodes.contains_key(&self.own);
-            if group.leading.is_some() || !may_stand {
+            if group.leading.is_some() || !liveness.is_leaderless(now, partition, &group.voters) {
+                group.candidacy.led();
+                group.recovery.blocked_since = None;
                 continue;
             }
-            if !liveness.is_leaderless(now, partition, &group.voters) {
-                group.candidacy.led();
+            if !may_stand || !group.recovery.is_finished {
                 continue;
             }
             let mut order = group.order(plan);

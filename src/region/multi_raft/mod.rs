@@ -26,7 +26,7 @@ use crate::model::agreement::{
     NodeRole, Plan, REGION_GROUP, ReplicationFactor, VotePromises, Voters,
 };
 use crate::model::hlc::Hlc;
-use crate::model::ids::{NodeId, PartitionId, Zone};
+use crate::model::ids::{Incarnation, NodeId, PartitionId, Zone};
 use crate::model::mutation::{self, Mutation};
 use crate::model::partition_set::PartitionSet;
 use crate::model::raft::{RaftIndex, Term};
@@ -36,6 +36,8 @@ use crate::peers::PeerConnections;
 use crate::ports::clock::Clock as _;
 use crate::raft::{Group, RaftStatus};
 use crate::region::commit_index::CommitIndexQueue;
+use crate::region::divergence::Divergence;
+use crate::region::recovery::Recovery;
 
 /// This node leads a group.
 struct Leading {
@@ -72,6 +74,9 @@ pub(super) struct GroupState {
     pub(super) is_leaving: bool,
     /// It is not to have a copy, and does not lead.
     is_spare: bool,
+    pub(super) recovery: Recovery,
+    /// Set while this node's replica conflicts with the leader's log.
+    pub(super) divergence: Option<Divergence>,
 }
 
 /// What this leader does about a group's members.
@@ -155,6 +160,10 @@ pub struct MultiRaftParts {
     pub partitions: Arc<[PartitionHandle]>,
     /// The floor as it was stored.
     pub floor: Hlc,
+    /// The lowest incarnation that cannot have been in use before this node started.
+    pub earliest_incarnation: Incarnation,
+    /// Starts a new incarnation even if the other nodes confirm this node's state.
+    pub forces_new_incarnation: bool,
 }
 
 /// All raft groups of a node.
@@ -169,6 +178,8 @@ pub struct MultiRaft {
     pub(super) connections: OnceLock<PeerConnections>,
     /// What other nodes are still to be told of the groups that this one leads.
     pub(super) commit_indexes: CommitIndexQueue,
+    pub(super) earliest_incarnation: Incarnation,
+    pub(super) forces_new_incarnation: bool,
     groups: Vec<RwLock<Option<Group>>>,
     started: Tick,
     /// What [`Self::look_at_disk`] has found last.
@@ -211,6 +222,8 @@ impl MultiRaft {
             told: Vec::new(),
             is_leaving: false,
             is_spare: false,
+            recovery: Recovery::default(),
+            divergence: None,
         };
         let partitions = parts.context.identity.partitions;
         let peers: Vec<MemberId> = members.keys().copied().collect();
@@ -234,6 +247,8 @@ impl MultiRaft {
             connections: OnceLock::new(),
             commit_indexes: CommitIndexQueue::default(),
             groups: (0..count).map(|_| RwLock::new(None)).collect(),
+            earliest_incarnation: parts.earliest_incarnation,
+            forces_new_incarnation: parts.forces_new_incarnation,
             started: now,
             disk_hangs: AtomicBool::new(false),
             state: Mutex::new(state),
@@ -310,6 +325,7 @@ impl MultiRaft {
             is_yielding: false,
         });
         known.candidacy.led();
+        known.recovery.blocked_since = None;
         drop(state);
         self.show_spare();
         self.show_leadership(partition, epoch, status);

@@ -17,7 +17,9 @@ impl MultiRaft {
 
     pub(in crate::region) fn may_vote(&self, partition: PartitionId, candidate: Epoch) -> bool {
         let now = self.now();
-        self.lock().promises.ask(now, partition, candidate)
+        let mut state = self.lock();
+        let is_recovered = state.groups[usize::from(partition.0)].recovery.is_finished;
+        is_recovered && state.promises.ask(now, partition, candidate)
     }
 
     pub(in crate::region) fn voted(&self, partition: PartitionId, is_granted: bool) {

@@ -216,11 +216,17 @@ impl Shipper {
     /// What the peer has said that it has of a partition, as far as that can be true. Only who leads knows for sure how much this region has
     /// made.
     pub(super) fn show_watermark(&mut self, partition: PartitionId) {
-        let replica = self.context.name.replica();
-        if self.context.groups.leads_by_lease(partition)
+        // Before the incarnation is confirmed, the peer may be reporting changes lost in a rollback.
+        let is_confirmed = self.context.name.is_confirmed();
+        let replica = self.context.replica(partition);
+        if is_confirmed
+            && self.context.groups.leads_by_lease(partition)
             && let Some(seq) = self.context.made_by(&replica, partition)
+            && self.outbox.bound(partition, Dot { replica, seq })
         {
-            self.outbox.bound(partition, Dot { replica, seq });
+            // The peer may hold different changes under the same sequence numbers, so its report
+            // must not count toward a quorum.
+            return;
         }
         self.link
             .set_watermark(partition, self.outbox.watermark(partition));
@@ -346,7 +352,11 @@ impl Shipper {
             },
             heard,
             leads: is_new.then(|| leads.clone()),
-            name: self.context.name.confirmed(),
+            name: self
+                .context
+                .name
+                .confirmed()
+                .filter(|_| self.context.groups.is_alone()),
         };
         let frame = Message::Heartbeat(heartbeat).encode();
         // A full queue means that earlier heartbeats are still on their way: the next one tells it all.

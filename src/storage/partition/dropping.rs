@@ -188,7 +188,7 @@ pub fn read_drop(store: &dyn Store, partition: PartitionId) -> Result<Option<Sto
 }
 
 /// The last entry that this node has ever had of a partition's group.
-fn last_had(store: &dyn Store, partition: PartitionId) -> Result<Option<StoredLogId>, SnapshotError> {
+pub fn last_had(store: &dyn Store, partition: PartitionId) -> Result<Option<StoredLogId>, SnapshotError> {
     let entries = RaftEntryKey::range(partition, RaftIndex(0), RaftIndex::END);
     let last = store.last(Family::Raft, &entries.from, &entries.to)?;
     let last = last.map(|(_, value)| decode_entry(&value)).transpose()?;

@@ -22,7 +22,7 @@ mod snapshot_stream;
 #[cfg(test)]
 mod snapshot_test_kit;
 
-pub use dropping::{Dropping, finish_drops, read_drop};
+pub use dropping::{Dropping, finish_drops, last_had, read_drop};
 pub use entry::{BuiltEntry, EntryBuilder, EntryError};
 pub use joining::{ComingRows, check_room, join_rows};
 pub use load::{LoadError, LoadedPartition, all_filled, is_filled, load, read_digest, set_filled};

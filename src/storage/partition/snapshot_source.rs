@@ -22,8 +22,8 @@ use crate::wire::codec::DecodeError;
 use crate::wire::keys::digest::{DigestKey, decode_sum};
 use crate::wire::keys::ledger::LedgerKey;
 use crate::wire::keys::names::NameKey;
-use crate::wire::keys::raft;
 use crate::wire::keys::row::RowKey;
+use crate::wire::keys::{meta, raft};
 use crate::wire::raft::{StoredApplied, decode_applied};
 use crate::wire::snapshot::{
     Chain, Chunk, ChunkContent, Section, SnapshotEnd, SnapshotId, encode_chunk, push_record,
@@ -55,6 +55,7 @@ pub struct SnapshotSource {
     partition: PartitionId,
     id: SnapshotId,
     applied: StoredApplied,
+    vector: VersionVector,
     /// What is in it, in order.
     sections: &'static [Section],
     wanted: WantedRows,
@@ -120,6 +121,9 @@ impl SnapshotSource {
         chunk_bytes: usize,
     ) -> Result<Self, ReadError> {
         let view = store.view()?;
+        let state = view.get_all(Family::Meta, vec![meta::partition_state(partition).to_vec()])?;
+        let state = state.into_iter().flatten().next();
+        let state = state.map(|bytes| decode_partition_state(&bytes)).transpose()?;
         let applied = view.get_all(Family::Raft, vec![raft::applied(partition).to_vec()])?;
         let applied = applied.into_iter().flatten().next();
         let applied = applied.map(|bytes| decode_applied(&bytes)).transpose()?;
@@ -128,6 +132,7 @@ impl SnapshotSource {
             partition,
             id,
             applied: applied.unwrap_or_default(),
+            vector: state.map(|state| state.vector).unwrap_or_default(),
             sections: &Section::ALL,
             wanted: WantedRows::default(),
             hasher: RowHasher::default(),
@@ -135,6 +140,11 @@ impl SnapshotSource {
             progress: Progress::start(partition, id, &Section::ALL),
             last: None,
         })
+    }
+
+    /// Returns the version vector of the snapshot.
+    pub fn vector(&self) -> &VersionVector {
+        &self.vector
     }
 
     /// With what another region needs, and no more. To be said before the first chunk.

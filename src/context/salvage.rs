@@ -1,0 +1,54 @@
+//! Diverged replicas in this region whose rows this node, as their leader, still has to merge
+//! (decision 0046).
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use parking_lot::Mutex;
+
+use crate::model::ids::PartitionId;
+use crate::model::tick::Tick;
+use crate::model::vector::VersionVector;
+use crate::ports::link::Connection;
+
+/// Lifetime of a request. A diverged node repeats its request every second until it is merged.
+const REQUEST_LIFETIME_MS: u64 = 5000;
+
+/// A diverged replica that holds changes which the leader is missing.
+#[derive(Clone)]
+pub struct SalvageRequest {
+    /// Version vector of the replica.
+    pub vector: VersionVector,
+    /// Connection to the node that holds the replica.
+    pub connection: Arc<dyn Connection>,
+    received_at: Tick,
+}
+
+/// The latest salvage request for each partition.
+#[derive(Default)]
+pub struct SalvageRequests(Mutex<BTreeMap<PartitionId, SalvageRequest>>);
+
+impl SalvageRequests {
+    /// Records a request, replacing any earlier request for the partition.
+    pub fn request(
+        &self,
+        partition: PartitionId,
+        vector: VersionVector,
+        connection: Arc<dyn Connection>,
+        received_at: Tick,
+    ) {
+        let request = SalvageRequest {
+            vector,
+            connection,
+            received_at,
+        };
+        self.0.lock().insert(partition, request);
+    }
+
+    /// Returns the unexpired request for a partition.
+    pub fn get(&self, partition: PartitionId, now: Tick) -> Option<SalvageRequest> {
+        let mut requests = self.0.lock();
+        requests.retain(|_, request| now.millis_since(request.received_at) < REQUEST_LIFETIME_MS);
+        requests.get(&partition).cloned()
+    }
+}

@@ -1,0 +1,135 @@
+//! Replaces a replica whose committed entries are missing from the leader's log (decision 0046).
+//!
+//! This happens when a majority of a group is restored from a snapshot and elects a leader while
+//! this node is unreachable. The replica may then hold the only copy of acknowledged writes, so the
+//! leader first merges its rows. The replica is dropped afterwards and rebuilt from the leader.
+
+use std::time::Duration;
+
+use futures_util::future::join_all;
+
+use crate::model::ids::{NodeId, PartitionId};
+use crate::model::raft::Term;
+use crate::model::tick::Tick;
+use crate::model::vector::VersionVector;
+use crate::region::multi_raft::MultiRaft;
+use crate::wire::group::{GroupAnswer, GroupRequest, SalvageProgress};
+use crate::wire::raft::StoredVote;
+
+/// Maximum time to keep a diverged replica while the leader cannot commit without it. The group
+/// accepts no writes during that time.
+const SALVAGE_TIMEOUT_MS: u64 = 30_000;
+
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// The state of a replica that has diverged from its leader.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Divergence {
+    /// The leader whose log conflicts with this replica.
+    pub(super) leader: StoredVote,
+    /// Whether the replica may be dropped.
+    pub(super) is_resolved: bool,
+    /// When the leader first reported that it cannot merge the replica.
+    stalled_since: Option<Tick>,
+}
+
+impl Divergence {
+    pub(super) fn new(leader: StoredVote) -> Self {
+        Self {
+            leader,
+            is_resolved: false,
+            stalled_since: None,
+        }
+    }
+}
+
+impl MultiRaft {
+    /// Offers each diverged replica to its leader, and schedules those that can now be dropped.
+    pub(super) async fn resolve_divergences(&self) {
+        let diverged: Vec<_> = {
+            let state = self.lock();
+            let groups = state.groups.iter().filter(|group| !group.is_leaving);
+            let diverged = groups.filter_map(|group| Some((group.members.partition, group.divergence?)));
+            diverged.collect()
+        };
+        let resolving = diverged
+            .into_iter()
+            .map(|(partition, found)| self.resolve(partition, found.leader));
+        join_all(resolving).await;
+    }
+
+    async fn resolve(&self, partition: PartitionId, leader: StoredVote) {
+        let Some(node) = leader.leader.node() else { return };
+        let vector = self
+            .context
+            .partitions
+            .read(partition, |view| view.vector.clone());
+        let request = GroupRequest::Salvage {
+            term: leader.term,
+            vector,
+        };
+        let response = self.ask_group(node, partition, &request, REQUEST_TIMEOUT).await;
+        let (now, region) = (self.now(), self.context.identity.region);
+        let mut state = self.lock();
+        let group = &mut state.groups[usize::from(partition.0)];
+        let Some(divergence) = group.divergence.as_mut().filter(|known| known.leader == leader) else {
+            return;
+        };
+        match response {
+            Ok(GroupAnswer::Salvage(SalvageProgress::Done)) => tracing::warn!(
+                %region, %partition, leader = %node,
+                "rebuilding a replica that diverged when other nodes were restored from a snapshot; the leader has all of its writes"
+            ),
+            Ok(GroupAnswer::Salvage(SalvageProgress::NoQuorum { missing_changes })) => {
+                if now.millis_since(*divergence.stalled_since.get_or_insert(now)) < SALVAGE_TIMEOUT_MS {
+                    return;
+                }
+                self.context.groups.counts.discarded_replicas.note();
+                tracing::error!(
+                    %region, %partition, leader = %node, missing_changes,
+                    "discarding a replica that diverged when other nodes were restored from a snapshot, because the group has no quorum without it; changes that no other region received are lost"
+                );
+            }
+            Ok(GroupAnswer::NotLeader(_)) => return group.divergence = None,
+            _ => return divergence.stalled_since = None,
+        }
+        divergence.is_resolved = true;
+        group.is_leaving = true;
+    }
+
+    /// Responds to a node whose replica, at `vector`, has diverged from this leader.
+    pub(super) fn answer_salvage(
+        &self,
+        from: NodeId,
+        partition: PartitionId,
+        term: Term,
+        vector: VersionVector,
+    ) -> GroupAnswer {
+        let context = &self.context;
+        if self.group(partition).is_none()
+            || context.groups.view(partition).leader != Some((self.own.node, term))
+        {
+            return GroupAnswer::NotLeader(None);
+        }
+        let missing_changes = context
+            .partitions
+            .read(partition, |view| vector.changes_beyond(&view.vector));
+        if missing_changes == 0 {
+            return GroupAnswer::Salvage(SalvageProgress::Done);
+        }
+        let now = self.now();
+        let has_quorum = {
+            let state = self.lock();
+            let gone = state.liveness.suspected(now);
+            let voters = &state.groups[usize::from(partition.0)].members.voters;
+            voters.reached_by_majority(|voter| voter.node != from && !gone.contains(&voter))
+        };
+        if !has_quorum || !context.groups.decides(partition) {
+            return GroupAnswer::Salvage(SalvageProgress::NoQuorum { missing_changes });
+        }
+        if let Ok(connection) = self.connection(from) {
+            context.salvage.request(partition, vector, connection, now);
+        }
+        GroupAnswer::Salvage(SalvageProgress::InProgress)
+    }
+}

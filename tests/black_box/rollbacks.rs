@@ -1,0 +1,191 @@
+//! Data directories are restored from earlier copies, as with snapshots of virtual machines
+//! (decision 0046).
+
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use futures_util::future::join_all;
+
+use crate::harness::{Cluster, Region, check, wait_until};
+
+const WRITES: usize = 20;
+
+fn copy_directory(from: &Path, to: &Path) {
+    std::fs::create_dir_all(to).unwrap();
+    for entry in std::fs::read_dir(from).unwrap() {
+        let entry = entry.unwrap();
+        let target = to.join(entry.file_name());
+        if entry.file_type().unwrap().is_dir() {
+            copy_directory(&entry.path(), &target);
+        } else {
+            std::fs::copy(entry.path(), target).unwrap();
+        }
+    }
+}
+
+fn snapshot_path(node: &Region) -> PathBuf {
+    node.data().with_extension("snapshot")
+}
+
+async fn stop(nodes: &[Arc<Region>]) {
+    join_all(nodes.iter().map(|node| node.stop())).await;
+}
+
+async fn start(nodes: &[Arc<Region>], options: &[&str]) {
+    join_all(nodes.iter().map(|node| node.start_with(options))).await;
+}
+
+/// Stops the nodes, copies their data directories, and starts them again.
+async fn take_snapshots(nodes: &[Arc<Region>]) {
+    stop(nodes).await;
+    for node in nodes {
+        copy_directory(&node.data(), &snapshot_path(node));
+    }
+    start(nodes, &[]).await;
+}
+
+/// Replaces the data directories of stopped nodes with their snapshots.
+fn restore(nodes: &[Arc<Region>]) {
+    for node in nodes {
+        std::fs::remove_dir_all(node.data()).unwrap();
+        copy_directory(&snapshot_path(node), &node.data());
+    }
+}
+
+/// Writes [`WRITES`] new keys, retrying while the region elects leaders.
+async fn write(node: &Region, prefix: &str, consistency: &str) {
+    for number in 0..WRITES {
+        let path = format!("/v1/data/shop/registers/{prefix}-{number}");
+        wait_until("the write is acknowledged", async || {
+            let headers = [("atoll-consistency", consistency)];
+            let response = node
+                .try_call("PUT", &path, &headers, b"v".to_vec())
+                .await
+                .unwrap();
+            check(response.status == 204, response.text())
+        })
+        .await;
+    }
+}
+
+/// Asserts that every node converges on `count` keys and becomes healthy.
+async fn assert_recovered(cluster: &Cluster, count: usize) {
+    for node in cluster.nodes() {
+        wait_until("every key is present", async || {
+            let response = node.call("GET", "/v1/data/shop/registers?limit=1000", "").await;
+            check(response.status == 200, response.text())?;
+            let found = response.json()["keys"].as_array().unwrap().len();
+            check(
+                found == count,
+                format!("{} has {found} of {count} keys", node.node()),
+            )
+        })
+        .await;
+    }
+    cluster.converged().await;
+    for node in cluster.nodes() {
+        node.waits_for_state("healthy").await;
+    }
+    cluster.stop_and_verify().await;
+}
+
+async fn restore_whole_region(options: &[&str]) {
+    let cluster = Cluster::builder().regions(2).nodes(3).start().await;
+    let (us, eu) = (cluster.nodes_of("us-east"), cluster.eu());
+    write(&us[0], "early", "global_quorum").await;
+    take_snapshots(us).await;
+    write(&us[0], "rolled-back", "global_quorum").await;
+    stop(us).await;
+    restore(us);
+    start(us, options).await;
+    write(&us[0], "late", "global_quorum").await;
+    // With two regions, each acknowledgment means that the other region has the write.
+    assert_eq!(eu.keys("shop").await.len(), 3 * WRITES);
+    assert_recovered(&cluster, 3 * WRITES).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn restored_three_node_region_replicates_new_writes_and_recovers_lost_ones() {
+    restore_whole_region(&[]).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn restored_three_node_region_starts_with_the_new_incarnation_option() {
+    restore_whole_region(&["--new-incarnation"]).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn restored_follower_catches_up_while_the_region_is_idle() {
+    let cluster = Cluster::builder().regions(1).nodes(3).start().await;
+    let (restored, intact) = cluster.nodes().split_at(1);
+    take_snapshots(restored).await;
+    write(&restored[0], "rolled-back", "local_quorum").await;
+    cluster.converged().await;
+    let incarnation = intact[0].status().await["incarnation"].clone();
+    restored[0].kill();
+    restore(restored);
+    start(restored, &[]).await;
+    cluster.converged().await;
+    assert_eq!(intact[0].status().await["incarnation"], incarnation);
+    assert_recovered(&cluster, WRITES).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn restored_majority_merges_the_writes_of_an_intact_node_that_returns_later() {
+    let cluster = Cluster::builder().regions(1).nodes(3).start().await;
+    let (restored, intact) = cluster.nodes().split_at(2);
+    take_snapshots(restored).await;
+    write(&intact[0], "rolled-back", "local_quorum").await;
+    cluster.converged().await;
+    stop(cluster.nodes()).await;
+    restore(restored);
+    start(restored, &[]).await;
+    write(&restored[0], "late", "local_quorum").await;
+    start(intact, &[]).await;
+    assert_recovered(&cluster, 2 * WRITES).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn restored_single_node_region_loses_no_write_while_its_peers_are_down() {
+    let cluster = Cluster::of_single_nodes().await;
+    let (us, peers) = cluster.nodes().split_at(1);
+    take_snapshots(us).await;
+    write(&us[0], "rolled-back", "local_quorum").await;
+    cluster.converged().await;
+    stop(cluster.nodes()).await;
+    restore(us);
+    start(us, &[]).await;
+    write(&us[0], "late", "local_quorum").await;
+    start(peers, &[]).await;
+    assert_recovered(&cluster, 2 * WRITES).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn restored_home_region_does_not_grant_a_lock_twice() {
+    let cluster = Cluster::builder().regions(2).nodes(1).start().await;
+    let (us, eu) = (cluster.nodes_of("us-east"), cluster.eu());
+    let home = r#"{"home_region": "us-east"}"#;
+    us[0].call("PUT", "/v1/data/shop", home).await.expect(200);
+    take_snapshots(us).await;
+    let acquire = async || {
+        let headers = [
+            ("atoll-consistency", "strong"),
+            ("if-none-match", "*"),
+            ("atoll-timeout-ms", "30000"),
+        ];
+        let request = us[0].try_call("PUT", "/v1/data/shop/registers/lock", &headers, b"owner".to_vec());
+        request.await.unwrap()
+    };
+    acquire().await.expect(204);
+    cluster.converged().await;
+    // Without the log, the lock comes back only with a resync, which starts after two seconds.
+    wait_until("the log is truncated", async || {
+        let bytes = eu.status().await["log_bytes"].clone();
+        check(bytes == 0, format!("{bytes} bytes"))
+    })
+    .await;
+    stop(us).await;
+    restore(us);
+    start(us, &[]).await;
+    acquire().await.problem(412, "precondition_failed");
+}

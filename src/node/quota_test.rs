@@ -7,11 +7,15 @@ use bytes::Bytes;
 use futures_util::future::join_all;
 use tokio::time::sleep;
 
-use crate::api::test_client::send;
+use crate::api::test_client::{TestServer, send};
+use crate::context::chunk_sweeps::InDoubt;
+use crate::model::chunk::ChunkId;
+use crate::model::ids::PartitionId;
 use crate::model::namespace::NamespaceChange;
 use crate::model::request::{Action, Precondition};
 use crate::model::session::Consistency;
 use crate::node::objects_test_kit::{Site, ask, content, photos, stop, two_regions, until, version_of};
+use crate::ports::clock::Clock as _;
 use crate::ports::store::Family;
 use crate::transport::test_cluster::Cluster;
 
@@ -93,4 +97,30 @@ async fn raft_logs_are_truncated_by_size() {
     };
     until(async || sites.iter().all(|site| log_bytes(site) < 4 * MIB)).await;
     stop(sites).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn chunks_stay_in_use_until_a_write_with_unknown_outcome_can_no_longer_commit() {
+    let server = TestServer::start().await;
+    let context = server.node.context();
+    let [local, remote] = ["us-east", "eu-west"].map(|region| InDoubt {
+        chunk: ChunkId::of(region.as_bytes()),
+        partition: PartitionId(0),
+        region: region.parse().unwrap(),
+    });
+    let deadline = context.clock.tick().plus(Duration::from_secs(10));
+    context.sweeps.add_in_doubt([local, remote], deadline);
+    let both = [local.chunk, remote.chunk];
+    let in_use = async || server.node.region().in_use_in_region(&both).await.unwrap();
+
+    server.hear(1);
+    assert_eq!(in_use().await, both.into());
+    sleep(Duration::from_secs(60)).await;
+    assert_eq!(
+        in_use().await,
+        [remote.chunk].into(),
+        "the other region is partitioned"
+    );
+    server.hear(2);
+    assert!(in_use().await.is_empty());
 }

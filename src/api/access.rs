@@ -179,6 +179,13 @@ const HOW_TO_SHOW: &str = "send `Authorization: Bearer ID.SECRET`, or use `atoll
 const AUTH_KEY_LOST: &str = "clients of this cluster have keys, but this node has no auth.key to know them by: put that of another node beside its \
      certificates, and start it again; or say in regions.toml what may be done without a key (docs/security.md)";
 
+/// Parses an `Authorization` header of the form `Bearer ID.SECRET`.
+pub(super) fn bearer(value: &HeaderValue) -> Option<(&str, &str)> {
+    let (scheme, key) = value.to_str().ok()?.split_once(' ')?;
+    let parts = key.trim_start().split_once('.');
+    parts.filter(|_| scheme.eq_ignore_ascii_case("Bearer"))
+}
+
 /// Whoever shows a key, or a login made from `auth.key`.
 async fn authenticate(
     api: &Api,
@@ -187,10 +194,7 @@ async fn authenticate(
     asker: &mut Principal,
 ) -> Result<Caller, Problem> {
     let context = api.region.context();
-    let parts = shown.to_str().ok().and_then(|text| text.split_once(' '));
-    let parts = parts.filter(|(scheme, _)| scheme.eq_ignore_ascii_case("Bearer"));
-    let parts = parts.and_then(|(_, key)| key.trim_start().split_once('.'));
-    let (name, secret) = parts.ok_or_else(|| {
+    let (name, secret) = bearer(shown).ok_or_else(|| {
         Problem::unauthenticated(format!("the header Authorization has no key: {HOW_TO_SHOW}"))
     })?;
     let now = context.clock.now();

@@ -5,21 +5,28 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use axum::http::request::Parts;
-use axum::http::{HeaderMap, StatusCode};
+use axum::http::{HeaderMap, StatusCode, header};
 
 use crate::api::endpoints::Found;
 use crate::api::problem::Problem;
+use crate::api::query::Query;
 use crate::api::{Api, access, path, traces};
-use crate::auth::audit::{AuditLog, Call};
+use crate::auth::audit::{AuditLog, Call, Client, Source};
 use crate::context::key_usage::TenantUsage;
 use crate::model::access::{AccessKeyId, Principal, Role};
+use crate::model::limits;
 use crate::model::trace::{TraceContext, TraceId};
 use crate::ports::clock::Clock as _;
+
+/// The outcome recorded when a client disconnects during authentication, as in nginx.
+const DISCONNECTED: u16 = 499;
 
 /// A request that is logged.
 pub(crate) struct Audited {
     log: Arc<AuditLog>,
     call: Call,
+    client: Client,
+    takes_admin: bool,
     /// It takes an admin, and changes something.
     is_change: bool,
     /// It takes an admin, and one of this tenant asks.
@@ -37,12 +44,25 @@ impl Audited {
         (needed, writes): (Role, bool),
         describe: impl FnOnce() -> Call,
     ) -> Option<Box<Self>> {
+        let log = api.region.context().audit.as_ref()?;
+        if needed != Role::Admin && !log.logs_data() {
+            return None;
+        }
+        Self::security_event(api, (headers, address), asker, (needed, writes), describe)
+    }
+
+    /// Like [`Self::new`], but also records data requests when `audit.data` is off. Those lines are
+    /// rate-limited.
+    pub(crate) fn security_event(
+        api: &Api,
+        (headers, address): (&HeaderMap, Option<IpAddr>),
+        asker: Principal,
+        (needed, writes): (Role, bool),
+        describe: impl FnOnce() -> Call,
+    ) -> Option<Box<Self>> {
         let context = api.region.context();
         let log = context.audit.as_ref()?;
         let takes_admin = needed == Role::Admin;
-        if !takes_admin && !log.logs_data() {
-            return None;
-        }
         let (who, known) = match asker {
             Principal::Key(id) => (id.to_string(), context.access.name_of(id)),
             Principal::Operator => ("operator".to_owned(), None),
@@ -50,19 +70,27 @@ impl Audited {
         };
         let (name, tenant) = known.unzip();
         let usage = takes_admin.then(|| context.access.usage(asker)).flatten();
-        let forwarded_for = headers.get("x-forwarded-for");
-        let forwarded_for = forwarded_for.and_then(|value| value.to_str().ok());
+        let client = match asker {
+            Principal::Key(id) => Client::Authenticated(Some(id), tenant.flatten()),
+            Principal::Operator => Client::Authenticated(None, None),
+            Principal::Stranger | Principal::Store => Client::Anonymous(address),
+        };
+        let forwarded_for = headers.get_all("x-forwarded-for").iter();
+        let forwarded_for = forwarded_for.map(|line| String::from_utf8_lossy(line.as_bytes()));
+        let forwarded_for = forwarded_for.collect::<Vec<_>>().join(", ");
         let call = Call {
             who,
             name,
             tenant: tenant.flatten(),
             address,
-            forwarded_for: forwarded_for.map(str::to_owned),
+            forwarded_for: Some(forwarded_for).filter(|list| !list.is_empty()),
             ..describe()
         };
         Some(Box::new(Self {
             log: Arc::clone(log),
             call,
+            client,
+            takes_admin,
             is_change: takes_admin && writes,
             tenant: usage.and_then(|usage| usage.tenant().cloned()),
             is_begun: false,
@@ -97,55 +125,155 @@ impl Audited {
                 )
             })?;
         }
-        self.is_begun = true;
+        self.is_begun = self.takes_admin || self.log.logs_data();
         Ok(())
     }
 
+    /// Records the access key ID of a request that failed authentication.
+    pub(crate) fn set_claimed_key(&mut self, api: &Api, id: &str) {
+        let looks_like_id = (1..=limits::AUDIT_CLAIMED_KEY_BYTES_MAX).contains(&id.len())
+            && id.bytes().all(|byte| byte.is_ascii_alphanumeric());
+        self.call.claimed_key = looks_like_id.then(|| id.to_owned());
+        if let Some(id) = AccessKeyId::parse(id)
+            && let Some((_, tenant)) = api.region.context().access.name_of(id)
+        {
+            self.client = Client::Claiming(id, tenant);
+        }
+    }
+
+    /// Records the S3 error code of the response.
+    pub(crate) fn set_error(&mut self, code: Option<String>) {
+        self.call.error = code;
+    }
+
+    /// Records that the client disconnected before authentication finished.
+    pub(crate) fn disconnected(self, api: &Api) {
+        self.log_throttled(api, DISCONNECTED);
+    }
+
+    fn log_throttled(self, api: &Api, status: u16) {
+        let source = Source {
+            client: self.client,
+            is_administrative: self.takes_admin,
+            status,
+        };
+        self.log
+            .refused(api.region.context().clock.now(), self.call, source);
+    }
+
     /// It was answered. `made` is a key that did not have a name before.
-    pub(crate) async fn end(self: Box<Self>, api: &Api, status: StatusCode, made: Option<AccessKeyId>) {
-        let Self {
-            log,
-            mut call,
-            is_change,
-            is_begun,
-            ..
-        } = *self;
+    pub(crate) async fn end(mut self: Box<Self>, api: &Api, status: StatusCode, made: Option<AccessKeyId>) {
         if let Some(id) = made {
-            call.resource = id.to_string();
+            self.call.resource = id.to_string();
         }
         let (now, status) = (api.region.context().clock.now(), status.as_u16());
-        match (is_begun, is_change) {
-            (true, true) => log.answered(now, call, status).await,
-            (true, false) => log.note(now, call, status),
-            (false, _) => log.refused(now, call, status),
+        match (self.is_begun, self.is_change) {
+            (true, true) => self.log.answered(now, self.call, status).await,
+            (true, false) => self.log.note(now, self.call, status),
+            (false, _) => self.log_throttled(api, status),
         }
     }
 }
 
-/// The same of a request for an endpoint.
-pub(crate) fn of_endpoint(
-    api: &Api,
-    found: &Found<'_>,
-    parts: &Parts,
-    asker: Principal,
-    trace: Option<&TraceContext>,
-) -> Option<Box<Audited>> {
-    let endpoint = found.endpoint;
-    let (needed, _) = endpoint.needs()?;
-    let from = (&parts.headers, parts.extensions.get::<IpAddr>().copied());
-    Audited::new(api, from, asker, (needed, endpoint.verb.writes()), || {
-        let trace = trace.copied().or_else(|| traces::given(&parts.headers));
-        let random = || {
-            let entropy = &api.region.context().entropy;
-            TraceId(u128::from(entropy.next_u64()) << 64 | u128::from(entropy.next_u64()))
-        };
-        Call {
-            action: endpoint.action(),
-            resource: resource(found),
-            request: trace.map_or_else(random, |trace| trace.trace).to_string(),
-            ..Call::default()
+/// The audit state of one request to the record or cluster API.
+///
+/// A wrong secret is answered only after a delay, so a client could hide its guesses by
+/// disconnecting early. Dropping the trail during authentication therefore logs the attempt.
+pub(crate) struct Trail<'a> {
+    api: &'a Api,
+    found: Option<Found<'a>>,
+    parts: &'a Parts,
+    trace: Option<&'a TraceContext>,
+    is_authenticating: bool,
+    principal: Principal,
+    audited: Option<Box<Audited>>,
+}
+
+impl<'a> Trail<'a> {
+    pub(crate) fn new(
+        api: &'a Api,
+        found: Option<Found<'a>>,
+        parts: &'a Parts,
+        trace: Option<&'a TraceContext>,
+    ) -> Self {
+        Self {
+            api,
+            found,
+            parts,
+            trace,
+            is_authenticating: true,
+            principal: Principal::Stranger,
+            audited: None,
         }
-    })
+    }
+
+    /// Records the result of authentication.
+    pub(crate) fn identify(&mut self, principal: Principal) {
+        (self.principal, self.is_authenticating) = (principal, false);
+        self.audited = self.describe(false);
+    }
+
+    /// Logs an administrative change before it is executed. Fails like [`Audited::begin`].
+    pub(crate) async fn begin(&mut self, query: &Query) -> Result<(), Problem> {
+        match &mut self.audited {
+            Some(audited) => Box::pin(audited.begin(self.api, &query.sorted())).await,
+            None => Ok(()),
+        }
+    }
+
+    /// Logs the outcome. Denials are logged even when `audit.data` is off.
+    pub(crate) async fn end(mut self, status: StatusCode, created: Option<AccessKeyId>) {
+        self.is_authenticating = false;
+        let is_denied = matches!(status, StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN);
+        let audited = match self.audited.take() {
+            None if is_denied => self.describe(true),
+            audited => audited,
+        };
+        if let Some(audited) = audited {
+            Box::pin(audited.end(self.api, status, created)).await;
+        }
+    }
+
+    fn describe(&self, is_security_event: bool) -> Option<Box<Audited>> {
+        let (api, found, parts) = (self.api, self.found.as_ref()?, self.parts);
+        let needed = (found.endpoint.needs()?.0, found.endpoint.verb.writes());
+        let from = (&parts.headers, parts.extensions.get::<IpAddr>().copied());
+        let call = || call_of(api, found, parts, self.trace);
+        let mut audited = match is_security_event {
+            true => Audited::security_event(api, from, self.principal, needed, call),
+            false => Audited::new(api, from, self.principal, needed, call),
+        }?;
+        if self.principal == Principal::Stranger
+            && let Some((id, _)) = parts.headers.get(header::AUTHORIZATION).and_then(access::bearer)
+        {
+            audited.set_claimed_key(api, id);
+        }
+        Some(audited)
+    }
+}
+
+impl Drop for Trail<'_> {
+    fn drop(&mut self) {
+        if self.is_authenticating
+            && let Some(audited) = self.describe(true)
+        {
+            audited.disconnected(self.api);
+        }
+    }
+}
+
+fn call_of(api: &Api, found: &Found<'_>, parts: &Parts, trace: Option<&TraceContext>) -> Call {
+    let trace = trace.copied().or_else(|| traces::given(&parts.headers));
+    let random = || {
+        let entropy = &api.region.context().entropy;
+        TraceId(u128::from(entropy.next_u64()) << 64 | u128::from(entropy.next_u64()))
+    };
+    Call {
+        action: found.endpoint.action(),
+        resource: resource(found),
+        request: trace.map_or_else(random, |trace| trace.trace).to_string(),
+        ..Call::default()
+    }
 }
 
 /// The names in the path, with slashes between them, each written in one way. What is to name a key and does not may be a secret that was

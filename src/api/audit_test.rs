@@ -162,7 +162,10 @@ async fn the_admins_of_a_tenant_do_not_fill_the_disk_with_lines() {
         node.send(&ada, "GET /v1/cluster/keys").await.expect(200);
     }
     let (text, id) = (text(data.path(), &log).await, format!("\"who\":\"{id}\""));
-    let lines = text.lines().filter(|line| line.contains(&id)).count();
+    let lines = text
+        .lines()
+        .filter(|line| line.contains(&id) && line.contains("key.list"))
+        .count();
     assert_eq!(lines, limits::AUDIT_REFUSALS_PER_MINUTE as usize);
 }
 
@@ -173,9 +176,86 @@ async fn of_refused_requests_only_a_few_are_logged_whatever_is_wrong_with_them()
     for _ in 0..=limits::AUDIT_REFUSALS_PER_MINUTE {
         server.call("PUT /v1/data/-").await.expect(400);
     }
-    let lines = text(data.path(), &log).await.lines().count();
+    let lines = text(data.path(), &log)
+        .await
+        .matches("namespace.configure")
+        .count();
     assert_eq!(
         (lines, log.dropped()),
         (limits::AUDIT_REFUSALS_PER_MINUTE as usize, 0)
     );
+}
+
+/// Returns all lines that were logged so far.
+pub(super) async fn lines(data: &Path, log: &AuditLog) -> Vec<Value> {
+    let text = text(data, log).await;
+    text.lines()
+        .map(|line| serde_json::from_str(line).unwrap())
+        .collect()
+}
+
+#[tokio::test]
+async fn denied_data_requests_are_logged_despite_a_flood_of_other_failures() {
+    let data = tempfile::tempdir().unwrap();
+    let (ports, log) = ports(data.path());
+    let node = Guarded::start_on(None, ports).await;
+    let (reader, revoked) = (node.key("role=reader").await, node.key("role=writer").await);
+    let limited = super::disclosure_test::key_allowing(&node, "writer", &["atoll:GetRecord"]).await;
+    let revoke = format!("POST /v1/cluster/keys/{}/revoke", id_of(&revoked));
+    node.send(&node.login, &revoke).await.expect(200);
+    for _ in 0..200 {
+        node.send("", "GET /v1/cluster/keys").await.expect(401);
+        node.send(&reader, "PUT /v1/data/shop/registers/noise")
+            .await
+            .expect(403);
+    }
+    let put = "PUT /v1/data/shop/registers/k";
+    node.send(&revoked, put).await.expect(401);
+    node.send(&limited, put).await.expect(403);
+    node.send(&reader, "POST /v1/cluster/links/eu-west/pause")
+        .await
+        .expect(403);
+
+    let lines = lines(data.path(), &log).await;
+    for (field, key, expected) in [
+        ("claimed_key", &revoked, "register.put shop/k 401"),
+        ("who", &limited, "register.put shop/k 403"),
+        ("who", &reader, "link.pause eu-west 403"),
+    ] {
+        let is_expected = |line: &Value| line[field] == id_of(key).to_string() && told(line) == expected;
+        assert!(lines.iter().any(is_expected), "{expected}: {lines:#?}");
+    }
+    assert!(lines.len() < 100, "{}", lines.len());
+    assert_eq!(lines.last().unwrap()["action"], "audit.dropped");
+}
+
+#[tokio::test]
+async fn a_client_cannot_hide_a_wrong_secret_by_disconnecting() {
+    let data = tempfile::tempdir().unwrap();
+    let (ports, log) = ports(data.path());
+    let node = Guarded::start_on(None, ports).await;
+    let id = id_of(&node.key("role=reader").await).to_string();
+    let guess = format!("{id}.guess");
+    let mut request = Box::pin(node.send(&guess, "GET /v1/data"));
+    assert!(futures_util::poll!(&mut request).is_pending());
+    drop(request);
+    let lines = lines(data.path(), &log).await;
+    assert_eq!(lines.last().unwrap()["claimed_key"], id);
+}
+
+#[tokio::test]
+async fn all_forwarded_for_lines_are_logged() {
+    let data = tempfile::tempdir().unwrap();
+    let (server, log) = start(data.path()).await;
+    let forged = "1".repeat(5000);
+    let headers = [
+        ("x-forwarded-for", forged.as_str()),
+        ("x-forwarded-for", "10.0.0.7"),
+    ];
+    server
+        .send("GET /v1/cluster/nodes", &headers, "")
+        .await
+        .expect(200);
+    let logged = field(&lines(data.path(), &log).await[0], "forwarded_for");
+    assert!(logged.ends_with("1, 10.0.0.7"), "{logged}");
 }

@@ -18,7 +18,7 @@ use bytes::Bytes;
 use futures_util::FutureExt as _;
 use tracing::Instrument as _;
 
-use crate::api::audit::{self, Audited};
+use crate::api::audit::Trail;
 use crate::api::body::RequestBody;
 use crate::api::endpoints::{self, Found, Handler, Verb};
 use crate::api::headers::ATOLL_REGION;
@@ -47,19 +47,17 @@ pub(crate) async fn dispatch(api: Arc<Api>, request: Request) -> Result<Response
         level: &level,
         trace: trace.as_ref().map(|trace| &trace.context),
     };
-    let mut audited = None;
+    let mut trail = Trail::new(api, found, &parts, routed.trace);
     let answered = {
         // Pinned where it is made: it is large, and each move would copy it.
-        let running = pin!(run(api, &parts, routed, &mut body, &mut audited));
+        let running = pin!(run(api, &parts, routed, &mut body, &mut trail));
         let running = running.instrument(traces::log_span(trace.as_ref()));
         // A panic in a handler leaves nothing behind here: what handlers share is behind the region's own guards.
         AssertUnwindSafe(running).catch_unwind().await
     };
     let mut response = response_of(answered, parts.uri.path());
-    if let Some(audited) = audited {
-        let made = response.extensions().get::<AccessKeyId>().copied();
-        Box::pin(audited.end(api, response.status(), made)).await;
-    }
+    let created = response.extensions().get::<AccessKeyId>().copied();
+    trail.end(response.status(), created).await;
     if response.status().is_client_error() || response.status().is_server_error() {
         response = traces::name_in_problem(response, &parts.headers, trace.as_ref()).await;
     }
@@ -130,7 +128,7 @@ async fn run(
     parts: &Parts,
     routed: Routed<'_>,
     body: &mut RequestBody,
-    audited: &mut Option<Box<Audited>>,
+    trail: &mut Trail<'_>,
 ) -> Result<Response<Body>, Problem> {
     let target = parts.uri.path_and_query().map_or("/", |target| target.as_str());
     // Some proxies refuse such paths and others change them: nobody may depend on how.
@@ -151,7 +149,7 @@ async fn run(
     };
     let mut asker = Principal::Stranger;
     let checked = access::check(api, &found, &parts.headers, &mut asker).await;
-    *audited = audit::of_endpoint(api, &found, parts, asker, routed.trace);
+    trail.identify(asker);
     let (caller, namespace) = checked?;
     if !matches!(endpoint.handler, Handler::Probe(_)) {
         let owner = access::connection_owner(caller.principal, caller.usage.as_ref());
@@ -164,9 +162,7 @@ async fn run(
         Handler::Probe(_) => Query::default(),
         _ => Query::parse(parts.uri.query(), endpoint.query)?,
     };
-    if let Some(audited) = audited {
-        Box::pin(audited.begin(api, &query.sorted())).await?;
-    }
+    trail.begin(&query).await?;
     let http = HttpRequest {
         endpoint,
         verb,

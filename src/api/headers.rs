@@ -67,15 +67,7 @@ impl DataHeaders {
         let mut asked = Self::default();
         for (name, value) in http.headers {
             match name.as_str() {
-                "atoll-consistency" => once(&mut asked.level, level(name, value)?, name)?,
-                "atoll-timeout-ms" => {
-                    let timeout = milliseconds(name, value, limits::REQUEST_TIMEOUT_MS_MAX)?;
-                    once(&mut asked.timeout, timeout, name)?;
-                }
-                "atoll-max-staleness-ms" => {
-                    let staleness = milliseconds(name, value, limits::STALENESS_MS_MAX)?;
-                    once(&mut asked.staleness_max, staleness, name)?;
-                }
+                // An idempotency key can contain commas, so it is never split.
                 "idempotency-key" => {
                     let key = IdempotencyKey::new(text(name, value)?);
                     let key = key.map_err(|error| {
@@ -83,35 +75,62 @@ impl DataHeaders {
                     })?;
                     once(&mut asked.idempotency_key, key, name)?;
                 }
-                // Several may be given: somebody who has talked to two regions has seen both.
-                "atoll-session" => asked.session.merge(&session(api, value)?),
-                "atoll-session-fallback" => {
-                    one_of(name, value, &["forward"])?;
-                    asked.may_answer_elsewhere = true;
-                }
-                "atoll-priority" => {
-                    let is_low = one_of(name, value, &["low", "normal"])? == "low";
-                    once(&mut asked.is_low_priority, is_low, name)?;
-                }
-                "atoll-context" if !http.endpoint.is_register() => {
-                    return Err(Problem::invalid(
-                        "the header Atoll-Context applies to single registers only, which alone can have siblings: leave it out",
-                    ));
-                }
-                "atoll-context" => {
-                    let context = siblings::parse_context(text(name, value)?).ok_or_else(|| {
-                        Problem::invalid("the header Atoll-Context is not a context: pass it on as the answer to a read gave it")
-                    })?;
-                    once(&mut asked.context, context, name)?;
-                }
                 "if-match" | "if-none-match" => asked.conditions = preconditions::of_request(http)?,
                 "content-encoding" | "content-range" if http.endpoint.payload.is_some() => {
-                    refuse_encoding(name, value)?;
+                    elements(name, value)?.try_for_each(|given| refuse_encoding(name, given))?;
+                }
+                other if other.starts_with("atoll-") => {
+                    for given in elements(name, value)? {
+                        asked.parse_element(api, http, name, given)?;
+                    }
                 }
                 _ => {}
             }
         }
         Ok(asked)
+    }
+
+    /// Parses one element of an `Atoll-*` header.
+    fn parse_element(
+        &mut self,
+        api: &Api,
+        http: &HttpRequest<'_>,
+        name: &HeaderName,
+        given: &str,
+    ) -> Result<(), Problem> {
+        match name.as_str() {
+            "atoll-consistency" => once(&mut self.level, level(name, given)?, name)?,
+            "atoll-timeout-ms" => {
+                let timeout = milliseconds(name, given, limits::REQUEST_TIMEOUT_MS_MAX)?;
+                once(&mut self.timeout, timeout, name)?;
+            }
+            "atoll-max-staleness-ms" => {
+                let staleness = milliseconds(name, given, limits::STALENESS_MS_MAX)?;
+                once(&mut self.staleness_max, staleness, name)?;
+            }
+            "atoll-session" => self.session.merge(&session(api, given)?),
+            "atoll-session-fallback" => {
+                one_of(name, given, &["forward"])?;
+                self.may_answer_elsewhere = true;
+            }
+            "atoll-priority" => {
+                let is_low = one_of(name, given, &["low", "normal"])? == "low";
+                once(&mut self.is_low_priority, is_low, name)?;
+            }
+            "atoll-context" if !http.endpoint.is_register() => {
+                return Err(Problem::invalid(
+                    "the header Atoll-Context applies to single registers only, which alone can have siblings: leave it out",
+                ));
+            }
+            "atoll-context" => {
+                let context = siblings::parse_context(given).ok_or_else(|| {
+                    Problem::invalid("the header Atoll-Context is not a context: pass it on as the answer to a read gave it")
+                })?;
+                once(&mut self.context, context, name)?;
+            }
+            _ => {}
+        }
+        Ok(())
     }
 
     /// Refuses what can wait while the region has trouble.
@@ -127,6 +146,32 @@ impl DataHeaders {
             Err(errors::problem(RegionError::Shed(shedding)))
         })
     }
+}
+
+/// Splits a header line that a proxy may have joined from several lines (RFC 9110, section 5.3).
+/// Empty elements are skipped. A line with no elements is returned whole, and fails to parse.
+fn elements<'a>(name: &HeaderName, value: &'a HeaderValue) -> Result<impl Iterator<Item = &'a str>, Problem> {
+    let line = text(name, value)?;
+    let mut elements = line
+        .split(',')
+        .map(str::trim)
+        .filter(|element| !element.is_empty());
+    let first = elements.next().unwrap_or(line);
+    Ok(std::iter::once(first).chain(elements))
+}
+
+/// Merges all session tokens of a request.
+///
+/// # Errors
+/// 400 if any token is invalid.
+pub(crate) fn sessions(api: &Api, headers: &HeaderMap) -> Result<SessionToken, Problem> {
+    let mut merged = SessionToken::default();
+    for line in headers.get_all(&ATOLL_SESSION) {
+        for token in elements(&ATOLL_SESSION, line)? {
+            merged.merge(&session(api, token)?);
+        }
+    }
+    Ok(merged)
 }
 
 /// Takes what can only be said once. Where it is said twice differently, a proxy may have added one, and the weaker guarantee may be the
@@ -146,13 +191,11 @@ fn given_twice(name: &HeaderName) -> Problem {
     ))
 }
 
-fn level(name: &HeaderName, value: &HeaderValue) -> Result<Consistency, Problem> {
-    let given = text(name, value)?;
+fn level(name: &HeaderName, given: &str) -> Result<Consistency, Problem> {
     Consistency::parse(given).ok_or_else(|| not_among(name, given, &Consistency::names()))
 }
 
-fn one_of<'a>(name: &HeaderName, value: &'a HeaderValue, known: &[&str]) -> Result<&'a str, Problem> {
-    let given = text(name, value)?;
+fn one_of<'a>(name: &HeaderName, given: &'a str, known: &[&str]) -> Result<&'a str, Problem> {
     if known.contains(&given) {
         return Ok(given);
     }
@@ -166,8 +209,7 @@ fn not_among(name: &HeaderName, given: &str, known: &str) -> Problem {
     ))
 }
 
-fn milliseconds(name: &HeaderName, value: &HeaderValue, ms_max: u64) -> Result<Duration, Problem> {
-    let given = text(name, value)?;
+fn milliseconds(name: &HeaderName, given: &str, ms_max: u64) -> Result<Duration, Problem> {
     // `parse` alone would take a sign.
     let has_digits_only = given.bytes().all(|byte| byte.is_ascii_digit());
     match given.parse::<u64>() {
@@ -183,8 +225,8 @@ fn milliseconds(name: &HeaderName, value: &HeaderValue, ms_max: u64) -> Result<D
 ///
 /// # Errors
 /// 400 for what is no token of this cluster, and for one that would be waited for in vain.
-pub(crate) fn session(api: &Api, value: &HeaderValue) -> Result<SessionToken, Problem> {
-    let token = api.region.read_session(text(&ATOLL_SESSION, value)?);
+fn session(api: &Api, given: &str) -> Result<SessionToken, Problem> {
+    let token = api.region.read_session(given);
     let token = token.map_err(|error| Problem::invalid(format!("the header Atoll-Session {error}")))?;
     if !api.region.is_believable(&token) {
         return Err(Problem::invalid(
@@ -195,8 +237,8 @@ pub(crate) fn session(api: &Api, value: &HeaderValue) -> Result<SessionToken, Pr
 }
 
 /// What says that the body is not the value itself is refused: nothing is unpacked or put together here.
-fn refuse_encoding(name: &HeaderName, value: &HeaderValue) -> Result<(), Problem> {
-    if value.as_bytes().eq_ignore_ascii_case(b"identity") {
+fn refuse_encoding(name: &HeaderName, given: &str) -> Result<(), Problem> {
+    if given.eq_ignore_ascii_case("identity") {
         return Ok(());
     }
     Err(Problem::invalid(format!(

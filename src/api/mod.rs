@@ -15,9 +15,13 @@ mod audit;
 #[cfg(test)]
 mod audit_test;
 mod body;
+#[cfg(test)]
+mod disclosure_test;
 mod dispatch;
 pub(crate) mod endpoints;
 mod headers;
+#[cfg(test)]
+mod headers_test;
 mod health;
 mod http_request;
 #[cfg(test)]
@@ -31,6 +35,7 @@ pub(crate) mod path;
 mod policies_test;
 pub(crate) mod problem;
 pub(crate) mod query;
+mod redact;
 pub mod s3;
 pub mod server;
 #[cfg(test)]

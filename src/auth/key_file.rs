@@ -2,6 +2,7 @@
 
 use std::fs;
 use std::io::{self, Read as _};
+use std::os::unix::fs::DirBuilderExt as _;
 use std::path::{Path, PathBuf};
 
 use base64::Engine as _;
@@ -74,7 +75,13 @@ pub(super) fn read(path: &Path) -> Result<Option<String>, AuthKeyError> {
 }
 
 pub(super) fn write(path: &Path, text: &str, overwrite: Overwrite) -> Result<(), AuthKeyError> {
-    let folder = path.parent().map_or(Ok(()), fs::create_dir_all);
+    let create = |directory| {
+        fs::DirBuilder::new()
+            .recursive(true)
+            .mode(0o700)
+            .create(directory)
+    };
+    let folder = path.parent().map_or(Ok(()), create);
     let written = folder.and_then(|()| write_whole(path, text, 0o600, overwrite));
     written.map_err(|source| match source.kind() {
         io::ErrorKind::AlreadyExists => AuthKeyError::Exists {

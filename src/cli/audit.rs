@@ -81,7 +81,8 @@ fn show(
             let call = &line.call;
             let is_meant = |who: &str| {
                 let is_of_tenant = call.tenant.is_some_and(|tenant| tenant.as_str() == who);
-                call.who == who || call.name.as_deref() == Some(who) || is_of_tenant
+                let mut names = call.name.iter().chain(&call.claimed_key);
+                call.who == who || names.any(|name| name == who) || is_of_tenant
             };
             // Texts sort as times do.
             if since.is_some_and(|since| line.time.as_str() < since) || !who.is_none_or(is_meant) {
@@ -106,15 +107,21 @@ fn describe(line: &Line) -> String {
         (None, _) => call.who.clone(),
     };
     let session = call.session.as_ref().map(|session| format!(" as {session}"));
-    let who = who + session.as_deref().unwrap_or_default();
+    let claim = call.claimed_key.as_ref().map(|id| format!(" claiming {id}"));
+    let who = who + &claim.unwrap_or_default() + &session.unwrap_or_default();
     let address = call.address.map_or("-".to_owned(), |address| address.to_string());
     let resource = Some(call.resource.clone()).filter(|resource| !resource.is_empty());
     let parameters = call.parameters.iter();
     let parameters = parameters.map(|(name, value)| format!("{name}={value}"));
     let what = [call.action.clone()].into_iter().chain(resource);
     let what = what.chain(parameters).collect::<Vec<_>>().join(" ");
-    let parts = [&line.time, &who, &address, &what, &line.outcome];
-    parts.map(|part| text::escape(part)).join("  ")
+    let parts = [&line.time, &who, &address, &what, &line.outcome]
+        .into_iter()
+        .chain(&call.error);
+    parts
+        .map(|part| text::escape(part))
+        .collect::<Vec<_>>()
+        .join("  ")
 }
 
 async fn check(log: &LogArgs, context: &mut Context) -> Result<Outcome, CliError> {

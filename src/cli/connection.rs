@@ -66,8 +66,8 @@ pub(crate) struct RequestOptions {
     )]
     pub(crate) timeout_ms: u64,
 
-    /// Certificates of the authorities that nodes with https:// are trusted by, such as the cluster's ca.pem [default: those that
-    /// this system trusts]
+    /// CA certificates for https:// endpoints, such as the cluster's ca.pem [default: the CA saved
+    /// by `atoll login`, or else the system's CAs]
     #[arg(
         long = "ca",
         env = "ATOLL_CA",

@@ -1,6 +1,7 @@
 //! Which key a command shows to a node: a login made from `auth.key`, the key in the environment, or the one that `atoll login` has kept
 //! for this node. Kept keys go to no other node than the one that they were given for.
 
+use std::collections::BTreeSet;
 use std::fmt;
 use std::fs;
 use std::io;
@@ -8,16 +9,19 @@ use std::os::unix::fs::DirBuilderExt as _;
 use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
+use parking_lot::Mutex;
+
 use crate::auth::{AuthKey, AuthKeyError, STRANGER_ID, STRANGER_SECRET};
 use crate::cli::client::ClientError;
 use crate::cli::connection::RequestOptions;
 use crate::cli::endpoints::BaseUrl;
-use crate::cli::error::CliError;
+use crate::cli::error::{CliError, note};
 use crate::ports::error_chain;
 use crate::transport::certificates::{Overwrite, write_whole};
+use crate::transport::https::ClientTls;
 
 /// What a request shows, `ID.SECRET`. No other text has it.
-#[derive(Clone)]
+#[derive(Clone, PartialEq, Eq)]
 pub(crate) struct ShownKey(String);
 
 impl ShownKey {
@@ -57,8 +61,70 @@ const KEY_VARIABLE: &str = "ATOLL_KEY";
 /// The cluster's `auth.key`, for where nothing else is given: in the containers of nodes, whose owner is an admin anyway.
 const AUTH_KEY_VARIABLE: &str = "ATOLL_AUTH_KEY";
 
-/// What requests to a node show; none for a stranger.
-pub(crate) fn key_for(url: &BaseUrl, options: &RequestOptions) -> Result<Option<ShownKey>, ClientError> {
+/// A login saved for one endpoint.
+#[derive(Debug, Clone, PartialEq, Eq)]
+struct SavedLogin {
+    url: String,
+    key: ShownKey,
+    /// Name of the saved copy of the CA file, in the same directory as the logins.
+    ca: Option<String>,
+}
+
+/// Returns the key to send to all of `urls`, after warning about each plaintext connection.
+pub(crate) fn key_to_send(
+    urls: &[BaseUrl],
+    options: &RequestOptions,
+) -> Result<Option<ShownKey>, ClientError> {
+    let key = key_for(urls, options)?;
+    if key.is_some() {
+        urls.iter().for_each(warn_if_plaintext);
+    }
+    Ok(key)
+}
+
+/// Warns, once per endpoint, that credentials will travel unencrypted to another host.
+pub(crate) fn warn_if_plaintext(url: &BaseUrl) {
+    static WARNED: Mutex<BTreeSet<String>> = Mutex::new(BTreeSet::new());
+    let address = url.address();
+    let is_local = address.is_loopback() || address.ip().is_some_and(|ip| ip.is_unspecified());
+    if !url.is_https() && !is_local && WARNED.lock().insert(url.to_string()) {
+        note(&format!(
+            "warning: sending credentials to {url} in plaintext, where others on the network can \
+             read and reuse them; set up TLS and use an https:// endpoint (docs/security.md)"
+        ));
+    }
+}
+
+/// Returns the CA file for `url`: `--ca` or `ATOLL_CA`, or else the CA saved with the login.
+pub(crate) fn ca_for(url: &BaseUrl, options: &RequestOptions) -> Option<PathBuf> {
+    let saved = || {
+        let login = saved_login(&url.advertised()).ok()??;
+        Some(kept_file()?.with_file_name(login.ca?))
+    };
+    options.authorities().map(Path::to_owned).or_else(saved)
+}
+
+/// Returns the TLS settings for `url`, or `None` for plain HTTP.
+pub(crate) fn tls_for(url: &BaseUrl, options: &RequestOptions) -> Result<Option<ClientTls>, ClientError> {
+    let tls = url.tls(ca_for(url, options).as_deref());
+    tls.map_err(|error| ClientError::Setup(error_chain(&error)))
+}
+
+fn saved_login(url: &BaseUrl) -> Result<Option<SavedLogin>, ClientError> {
+    let Some(file) = kept_file() else {
+        return Ok(None);
+    };
+    let logins = read(&file).map_err(|error| {
+        let file = file.display();
+        ClientError::Setup(format!(
+            "cannot read the saved logins in {file}: {error}; fix the owner of the file, or set {KEY_VARIABLE}"
+        ))
+    })?;
+    Ok(logins.into_iter().find(|login| login.url == url.to_string()))
+}
+
+/// Returns the key that is valid for all of `urls`, or `None` for anonymous access.
+pub(crate) fn key_for(urls: &[BaseUrl], options: &RequestOptions) -> Result<Option<ShownKey>, ClientError> {
     if let Some(key) = &options.key {
         return Ok(Some(key.clone()));
     }
@@ -70,16 +136,17 @@ pub(crate) fn key_for(url: &BaseUrl, options: &RequestOptions) -> Result<Option<
         let wrong = || ClientError::Setup(format!("{KEY_VARIABLE} is no key: put ID.SECRET there"));
         return ShownKey::parse(&key).ok_or_else(wrong).map(Some);
     }
-    let kept = match kept_file() {
-        Some(file) => read(&file).map_err(|error| {
-            let file = file.display();
-            ClientError::Setup(format!(
-                "cannot read the kept keys in {file}: {error}; let its owner be who runs this, or put a key into {KEY_VARIABLE}"
-            ))
-        })?,
-        None => Vec::new(),
-    };
-    if let Some((_, key)) = kept.into_iter().find(|(kept, _)| *kept == url.to_string()) {
+    let saved = urls
+        .iter()
+        .map(|url| Ok(saved_login(url)?.map(|login| login.key)));
+    let mut saved = saved.collect::<Result<Vec<_>, ClientError>>()?;
+    saved.dedup();
+    if saved.len() > 1 {
+        return Err(ClientError::Setup(format!(
+            "the endpoints have different saved logins: log in to all of them at once, or set {KEY_VARIABLE}"
+        )));
+    }
+    if let Some(key) = saved.pop().flatten() {
         return Ok(Some(key));
     }
     auth_key_file(options).map(|path| log_in(&path)).transpose()
@@ -105,8 +172,8 @@ pub(crate) fn log_in(path: &Path) -> Result<ShownKey, ClientError> {
     Ok(ShownKey(load_auth_key(path)?.log_in(SystemTime::now())))
 }
 
-/// Keeps a key for some nodes, in a file that only its owner can read; gives the file.
-pub(crate) fn keep(nodes: &[BaseUrl], key: &ShownKey) -> Result<PathBuf, CliError> {
+/// Saves a key and a copy of the CA file for each node, and returns the path of the login file.
+pub(crate) fn keep(nodes: &[(BaseUrl, Option<PathBuf>)], key: &ShownKey) -> Result<PathBuf, CliError> {
     let file = kept_file().ok_or_else(|| {
         CliError::Usage(format!(
             "there is no folder to keep the key in: set HOME or XDG_CONFIG_HOME, or put the key into {KEY_VARIABLE}"
@@ -119,16 +186,33 @@ pub(crate) fn keep(nodes: &[BaseUrl], key: &ShownKey) -> Result<PathBuf, CliErro
     Ok(file)
 }
 
-fn keep_in(file: &Path, nodes: &[BaseUrl], key: &ShownKey) -> io::Result<()> {
-    let mut kept = read(file)?;
-    let nodes: Vec<String> = nodes.iter().map(ToString::to_string).collect();
-    kept.retain(|(node, _)| !nodes.contains(node));
-    kept.extend(nodes.into_iter().map(|node| (node, key.clone())));
-    let lines = kept.iter().map(|(node, key)| format!("{node} {}\n", key.0));
+fn keep_in(file: &Path, nodes: &[(BaseUrl, Option<PathBuf>)], key: &ShownKey) -> io::Result<()> {
     if let Some(folder) = file.parent() {
         fs::DirBuilder::new().recursive(true).mode(0o700).create(folder)?;
     }
+    let mut logins = read(file)?;
+    for (node, ca) in nodes {
+        let (url, key) = (node.to_string(), key.clone());
+        let ca = ca.as_deref().filter(|_| node.is_https());
+        let ca = ca.map(|ca| save_ca(file, ca)).transpose()?;
+        logins.retain(|login| login.url != url);
+        logins.push(SavedLogin { url, key, ca });
+    }
+    let lines = logins.iter().map(|SavedLogin { url, key, ca }| match ca {
+        Some(ca) => format!("{url} {} {ca}\n", key.0),
+        None => format!("{url} {}\n", key.0),
+    });
     write_whole(file, &lines.collect::<String>(), 0o600, Overwrite::Replace)
+}
+
+/// Copies a CA file next to the login file and returns the name of the copy. Unlike a saved path, a
+/// copy keeps working when the original is moved, and cannot be replaced by another user.
+fn save_ca(file: &Path, ca: &Path) -> io::Result<String> {
+    let bytes = fs::read(ca)?;
+    let name = format!("ca-{}.pem", &blake3::hash(&bytes).to_hex()[..32]);
+    let text = String::from_utf8_lossy(&bytes);
+    write_whole(&file.with_file_name(&name), &text, 0o600, Overwrite::Replace)?;
+    Ok(name)
 }
 
 /// `atoll/keys` in the folder for what programs keep.
@@ -142,16 +226,22 @@ fn kept_file() -> Option<PathBuf> {
     Some(config?.join("atoll").join("keys"))
 }
 
-/// Nodes and their keys; none if nothing was kept yet.
-fn read(file: &Path) -> io::Result<Vec<(String, ShownKey)>> {
+/// Reads the login file, which has one line `URL KEY [CA]` per endpoint.
+fn read(file: &Path) -> io::Result<Vec<SavedLogin>> {
     let text = match fs::read_to_string(file) {
         // Also where HOME is that of somebody else, or no folder: services and `sudo -u` have it so.
         Err(_) if !file.exists() => return Ok(Vec::new()),
         read => read?,
     };
-    let lines = text.lines().filter_map(|line| line.split_once(' '));
-    let kept = lines.filter_map(|(node, key)| Some((node.to_owned(), ShownKey::parse(key)?)));
-    Ok(kept.collect())
+    let logins = text.lines().filter_map(|line| {
+        let mut fields = line.split(' ');
+        Some(SavedLogin {
+            url: fields.next()?.to_owned(),
+            key: ShownKey::parse(fields.next()?)?,
+            ca: fields.next().map(str::to_owned),
+        })
+    });
+    Ok(logins.collect())
 }
 
 #[cfg(test)]
@@ -164,12 +254,12 @@ mod tests {
     fn a_key_is_kept_for_its_nodes_and_for_its_owner_alone() {
         let folder = tempfile::tempdir().unwrap();
         let file = folder.path().join("atoll").join("keys");
-        let [one, other] = ["a:1", "b:1"].map(|url| url.parse::<BaseUrl>().unwrap());
+        let [one, other] = ["a:1", "b:1"].map(|url| (url.parse::<BaseUrl>().unwrap(), None));
         let key = |text| ShownKey::parse(text).unwrap();
         keep_in(&file, &[one.clone(), other], &key("id.first")).unwrap();
         keep_in(&file, &[one], &key("id.second")).unwrap();
         let kept = read(&file).unwrap().into_iter();
-        let kept: Vec<_> = kept.map(|(node, key)| (node, key.authorization())).collect();
+        let kept: Vec<_> = kept.map(|login| (login.url, login.key.authorization())).collect();
         let expected = [
             ("http://b:1", "Bearer id.first"),
             ("http://a:1", "Bearer id.second"),

@@ -53,6 +53,19 @@ impl BaseUrl {
         }
     }
 
+    /// Returns the URL under which clients know the node, if this URL uses its listen address.
+    pub(crate) fn advertised(&self) -> Self {
+        let named = self
+            .name
+            .as_ref()
+            .map(|name| format!("{name}:{}", self.address.port()));
+        let address = named.and_then(|address| address.parse().ok());
+        Self {
+            address: address.unwrap_or_else(|| self.address.clone()),
+            ..self.clone()
+        }
+    }
+
     pub(crate) fn address(&self) -> &HostPort {
         &self.address
     }

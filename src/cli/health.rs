@@ -66,7 +66,7 @@ pub(crate) async fn run(args: HealthArgs, context: &mut Context) -> Result<Outco
         (None, None) => BaseUrl::default_node(),
     };
     let timeout = Duration::from_millis(options.timeout_ms).min(limits::HEALTH_TIMEOUT);
-    let client = Client::with_timeout(endpoint, options, timeout)?;
+    let client = Client::without_key(endpoint, options, timeout)?;
     let (passes, (raw, health)) = client.health(args.probe).await?;
     context.show(&raw, &line(args.probe, passes, &health))?;
     Ok(Outcome::from(passes))

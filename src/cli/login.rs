@@ -22,7 +22,9 @@ Examples:
   atoll login --auth-key certs/auth.key     as an admin, for twelve hours: whoever has that file is one
 
 The key is kept in ~/.config/atoll/keys, which only you can read, and is shown to no other nodes. ATOLL_KEY in the environment \
-comes before it.")]
+comes before it.
+
+A copy of the CA file given with --ca is saved with the login. Log in again with --ca when the CA changes.")]
 pub(crate) struct LoginArgs {
     #[command(flatten)]
     nodes: SurveyArgs,
@@ -33,6 +35,8 @@ pub(crate) async fn run(args: LoginArgs, context: &mut Context) -> Result<Outcom
     let nodes = args.nodes.endpoints(&context.connection.endpoints)?.into_iter();
     let nodes: Vec<BaseUrl> = nodes.map(|node| node.url).collect();
     let options = &mut context.connection.options;
+    // Warn before the prompt, while the user can still cancel.
+    nodes.iter().for_each(credentials::warn_if_plaintext);
     let key = match &options.auth_key {
         Some(path) => credentials::log_in(path)?,
         None => read_key()?,
@@ -45,7 +49,10 @@ pub(crate) async fn run(args: LoginArgs, context: &mut Context) -> Result<Outcom
         Some(_) => drop(client.configuration().await?),
         None => drop(client.namespaces().await?),
     }
-    let file = credentials::keep(&nodes, &key)?;
+    let with_ca = nodes
+        .iter()
+        .map(|node| (node.clone(), credentials::ca_for(node, options)));
+    let file = credentials::keep(&with_ca.collect::<Vec<_>>(), &key)?;
     let nodes: Vec<String> = nodes.iter().map(ToString::to_string).collect();
     note(&format!("kept in {} for {}", file.display(), nodes.join(", ")));
     let asked = context.connection.nodes().swap_remove(0).to_string();

@@ -6,7 +6,10 @@
 //! What other people wrote does not reach a terminal as commands to it: control characters are escaped but where bytes are
 //! asked for as they are.
 
+use std::fs::OpenOptions;
 use std::io::{self, BufWriter, IsTerminal as _, Write};
+use std::os::unix::fs::{MetadataExt as _, OpenOptionsExt as _};
+use std::path::Path;
 
 use serde::Serialize;
 
@@ -81,6 +84,17 @@ pub(crate) fn tell(text: &str) -> Result<(), CliError> {
     let mut output = Output::stdout();
     output.line(text)?;
     output.flush()
+}
+
+/// Returns the options for writing a temporary file that will replace `path`. The new file is no
+/// more accessible than the existing file.
+pub(crate) fn replacing(path: &Path) -> OpenOptions {
+    let mode = path
+        .metadata()
+        .map_or(0o666, |existing| existing.mode() & 0o777 | 0o600);
+    let mut options = OpenOptions::new();
+    options.write(true).mode(mode);
+    options
 }
 
 fn write_error(source: io::Error) -> CliError {

@@ -13,7 +13,7 @@ use crate::cli::client_command::Context;
 use crate::cli::connection::RequestOptions;
 use crate::cli::endpoints::{Endpoint, SurveyArgs};
 use crate::cli::error::CliError;
-use crate::cli::limits;
+use crate::cli::{credentials, limits};
 
 /// A node to ask, with its connection kept for the next round.
 pub(crate) struct Surveyed {
@@ -66,11 +66,20 @@ pub(crate) fn prepare(args: &SurveyArgs, context: &Context) -> Result<Vec<Survey
         timeout_ms: options.timeout_ms.min(limits::SURVEY_NODE_TIMEOUT_MS),
         ..options.clone()
     };
+    let endpoints = args.endpoints(&context.connection.endpoints)?;
+    // The nodes of one configuration share a CA, even if the login covers only one of them.
+    let ca_of = |endpoint: &Endpoint| credentials::ca_for(&endpoint.url, &options);
+    let configured = endpoints.iter().filter(|endpoint| endpoint.region.is_some());
+    let cluster_ca = configured.map(ca_of).find(Option::is_some).flatten();
     let prepare = |endpoint: Endpoint| {
+        let ca = ca_of(&endpoint).or_else(|| endpoint.region.as_ref().and(cluster_ca.clone()));
+        let options = RequestOptions {
+            ca: ca.map(Into::into),
+            ..options.clone()
+        };
         let client = Client::with_timeout(endpoint.url.clone(), &options, limits::SURVEY_TIMEOUT)?;
         Ok(Surveyed { endpoint, client })
     };
-    let endpoints = args.endpoints(&context.connection.endpoints)?;
     endpoints.into_iter().map(prepare).collect()
 }
 

@@ -80,6 +80,10 @@ pub enum RegionError {
     /// The write is based on bucket settings that have changed since. Nothing was written.
     #[error("the bucket's settings changed during the write and nothing was written: try again")]
     BucketChanged,
+    /// A replica could not be read because of an I/O error or corruption. Another replica may be
+    /// able to serve the request.
+    #[error("{0}")]
+    Unreadable(String),
 }
 
 /// Whether a write was made that has no answer.

@@ -115,6 +115,8 @@ pub struct NodeContext {
     pub admissions: Admissions,
     /// How often concurrent changes have met.
     pub conflicts: ConflictCounts,
+    /// Number of reads that were sent to another replica because a replica failed.
+    pub read_failovers: Counter,
     /// What other nodes have tried that they may not.
     pub breaches: Arc<Breaches>,
     /// Follows requests.

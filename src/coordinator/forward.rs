@@ -210,7 +210,7 @@ impl Execution<'_> {
     }
 
     /// The request as another node gets it, which has to answer a little earlier than its client gives up.
-    fn onward(&self) -> Request {
+    pub(super) fn onward(&self) -> Request {
         let mut request = self.request.after(self.begun.elapsed());
         request.timeout = request.timeout.saturating_sub(WAY).max(Duration::from_millis(1));
         request
@@ -401,7 +401,11 @@ impl Execution<'_> {
                     if is_write && response.region == region.region() {
                         // Who has written here reads it here. What was written is no less true if that takes too long.
                         let shown = groups.wait_applied(partition, response.applied);
-                        let _ = timeout_at(self.deadline, shown).await;
+                        tokio::select! {
+                            biased;
+                            _ = timeout_at(self.deadline, shown) => {}
+                            _ = self.wait_for_stopped_replicas() => {}
+                        }
                     }
                     return Ok(Some(response));
                 }

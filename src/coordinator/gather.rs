@@ -27,37 +27,32 @@ impl Execution<'_> {
         let (region, groups) = (self.region, self.groups()?);
         let _permit = self.acquire(Queue::Gathers, 1).await?;
         let mut missing = PartitionSet::all(region.context().identity.partitions);
-        let here = missing.without(&region.not_held(self.scope));
-        let mut asked = BTreeMap::new();
-        if !here.is_empty() {
-            asked.insert(region.context().identity.node, here);
-        }
+        let mut asked = self.local_part(missing);
         let mut in_vain = AskedInVain::new();
         let mut whole: Option<Answered> = None;
+        let mut unreadable = None;
         loop {
             let asking = asked
                 .into_iter()
                 .map(|(node, part)| async move { (node, part, self.ask_part(groups, node, part).await) });
             for (node, part, told) in join_all(asking).await {
                 let not_here = match told {
-                    Ok(Response {
-                        result: Err(RegionError::NotHeld(not_held)),
-                        ..
-                    }) => not_held.and(&part),
-                    // It stops.
-                    Ok(Response {
-                        result: Err(RegionError::NotLeader { .. }),
-                        ..
-                    }) => part,
-                    // What one of them refuses is refused. One that had nothing yet has let another region answer all of it.
-                    Ok(response) if response.result.is_err() || response.region != region.region() => {
-                        return Ok(response);
-                    }
-                    Ok(response) => {
-                        missing = missing.without(&part);
-                        whole = Some(self.joined(whole, response.result?)?);
-                        continue;
-                    }
+                    Ok(response) => match response.result {
+                        Err(RegionError::NotHeld(not_held)) => not_held.and(&part),
+                        // The node is shutting down.
+                        Err(RegionError::NotLeader { .. }) => part,
+                        Err(error @ RegionError::Unreadable(_)) => {
+                            unreadable = Some(error);
+                            part
+                        }
+                        Ok(more) if response.region == region.region() => {
+                            missing = missing.without(&part);
+                            whole = Some(self.joined(whole, more)?);
+                            continue;
+                        }
+                        // Any other error is final, and another region responds for all partitions.
+                        result => return Ok(Response { result, ..response }),
+                    },
                     Err(error) => {
                         tracing::debug!(%node, %error, "a node that was asked for some partitions has not answered");
                         part
@@ -77,12 +72,21 @@ impl Execution<'_> {
                 Ok(asked) => asked,
                 Err(missing) if in_vain.is_empty() => return Err(RegionError::NotHeld(missing)),
                 Err(_) => {
+                    unreadable.take().map_or(Ok(()), Err)?;
                     in_vain.clear();
                     sleep(POLL.min(self.remaining())).await;
                     BTreeMap::new()
                 }
             };
         }
+    }
+
+    /// Assigns to this node the partitions among `wanted` that it can serve, if there are any.
+    fn local_part(&self, wanted: PartitionSet) -> BTreeMap<NodeId, PartitionSet> {
+        let held = wanted.without(&self.region.not_held(self.scope));
+        let usable = held.without(&self.stopped_replicas());
+        let node = self.region.context().identity.node;
+        BTreeMap::from_iter((!usable.is_empty()).then_some((node, usable)))
     }
 
     /// Asks a node, be it this one, for what is in some partitions.

@@ -15,6 +15,7 @@ mod barrier;
 mod buckets;
 mod chunks;
 mod consistency;
+mod failover;
 mod forward;
 mod gather;
 mod global_quorum;
@@ -52,7 +53,7 @@ use crate::ports::clock::Clock as _;
 use crate::region::Reliance;
 use crate::storage::partition::StoredRows;
 
-use consistency::{Entered, Guard};
+use consistency::Entered;
 
 pub(crate) use access_keys::{AccessKeyView, ChangedAccessKey};
 pub(crate) use chunks::ChunkSource;
@@ -160,8 +161,17 @@ impl Execution<'_> {
         {
             return self.response(Err(error));
         }
+        if self.prefers_other_nodes()
+            && let Some(response) = self.read_from_other_nodes().await
+        {
+            return response;
+        }
         let answered = self.run().await;
-        answered.unwrap_or_else(|error| self.response(Err(error)))
+        let response = answered.unwrap_or_else(|error| self.response(Err(error)));
+        if self.needs_failover(&response) {
+            return self.fail_over(response).await;
+        }
+        response
     }
 
     /// Level, conflict policy and home of a namespace must not be those of before this node was started. Reads at `eventual` need no other node.
@@ -207,7 +217,7 @@ impl Execution<'_> {
         let context = self.region.context();
         self.check()?;
         loop {
-            match Guard::enter(self).await? {
+            match self.enter().await? {
                 Entered::Here(guard) => {
                     let answer = match &self.request.action {
                         Action::Write(transaction) => self.write(transaction, guard.reliance()).await,

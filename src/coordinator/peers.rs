@@ -88,7 +88,7 @@ impl AnswerPeers for LocalRegion {
 
 /// Whether other regions may pass a request on to this one: only what clients ask of records and namespaces. Operators ask the region that they
 /// mean, and what is the store's own each region reads and writes itself.
-fn is_of_clients(request: &Request) -> bool {
+pub(super) fn is_of_clients(request: &Request) -> bool {
     let is_theirs = |asked: Asked<'_>| match asked.resource {
         Resource::Namespace(namespace) => !namespace.is_system(),
         Resource::Tenant => true,

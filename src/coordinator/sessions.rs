@@ -19,7 +19,6 @@ use crate::model::mutation::{self, Mutation};
 use crate::model::partition_set::PartitionScope;
 use crate::model::session::SessionToken;
 use crate::ports::clock::Clock as _;
-use crate::ports::error_chain;
 use crate::ports::store::Family;
 use crate::wire::keys::meta;
 use crate::wire::session::TokenError;
@@ -147,10 +146,11 @@ impl LocalRegion {
             if has_written || !is_writing || mutation::is_on(Mutation::TokenFromTable) {
                 continue;
             }
-            let internal = |error: &dyn std::error::Error| RegionError::Internal(error_chain(error));
-            let stored = context.store.get(Family::Meta, &meta::partition_state(partition));
-            if let Some(stored) = stored.map_err(|error| internal(&error))? {
-                let state = values::decode_partition_state(&stored).map_err(|error| internal(&error))?;
+            if let Some(stored) = context
+                .store
+                .get(Family::Meta, &meta::partition_state(partition))?
+            {
+                let state = values::decode_partition_state(&stored)?;
                 note_all(&mut token, &state.stamps);
             }
         }

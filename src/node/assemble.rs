@@ -19,7 +19,7 @@ use crate::context::admissions::Admissions;
 use crate::context::breaches::Breaches;
 use crate::context::chunk_sweeps::ChunkSweeps;
 use crate::context::configuration::{Configuration, ConfigurationView};
-use crate::context::counts::ConflictCounts;
+use crate::context::counts::{ConflictCounts, Counter};
 use crate::context::errors::RegionError;
 use crate::context::failures::Failures;
 use crate::context::group_table::GroupTable;
@@ -364,6 +364,7 @@ fn make_context(
         usage: UsageTable::new(cluster.partitions),
         admissions: Admissions::default(),
         conflicts: ConflictCounts::default(),
+        read_failovers: Counter::default(),
         breaches,
         tracer: Arc::new(tracer),
         answering: OnceLock::new(),

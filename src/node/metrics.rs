@@ -285,6 +285,8 @@ fn show_work(page: &mut Page, context: &NodeContext) {
         .map(|(pool, used)| (label("pool", pool), used));
     page.about("Fraction of each resource pool that is in use")
         .gauges("pool_usage_ratio", pools);
+    page.about("Reads that were sent to another replica because a replica was unreadable or stopped")
+        .counter("read_failovers", context.read_failovers.get());
     let refused = NotAdmitted::ALL.map(|why| (label("reason", why.name()), admissions.refused(why)));
     page.about("Requests that were not admitted")
         .counters("admission_refusals", refused);

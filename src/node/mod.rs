@@ -8,6 +8,8 @@ mod bootstrap;
 #[cfg(test)]
 mod buckets_test;
 mod configuration;
+#[cfg(test)]
+mod failover_test;
 mod fence;
 #[cfg(test)]
 mod forward_test;

@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::auth::audit::AuditLog;
+use crate::auth::audit::{AuditLog, Call};
 use crate::config::ClusterConfig;
 use crate::context::access::AccessRules;
 use crate::context::configuration::Configuration;
@@ -21,12 +21,12 @@ use crate::node::reloadable_server::ReloadableServer;
 use crate::node::servers::{Listeners, Servers, resolve};
 use crate::node::start_error::{StartError, part};
 use crate::ports::blocking::BlockingWork;
-use crate::ports::clock::SystemClock;
+use crate::ports::clock::{Clock as _, SystemClock};
 use crate::ports::entropy::SystemEntropy;
 use crate::ports::error_chain;
 use crate::ports::link::Network as _;
 use crate::ports::store::{Store, StoreError};
-use crate::storage::{CommitterThread, FileChunks, Identity, RocksStore, read as read_identity};
+use crate::storage::{CommitterThread, FileChunks, Identity, RocksStore, permissions, read as read_identity};
 use crate::transport::certificates::{CertificateFolder, HttpsCertificate, NodeName};
 use crate::transport::{BindError, QuicConfig, QuicNetwork};
 
@@ -116,6 +116,7 @@ impl Node {
         let network = bind(cluster, &options).await?;
         // Before the store, which looks at how many files it may open.
         let limits = listeners.limits(cluster, options.nodes_in_process);
+        permissions::restrict(&options.data);
         let opened = open_store(cluster, &options).await?;
 
         let metrics = Arc::new(NodeMetrics::default());
@@ -187,7 +188,18 @@ impl Node {
     /// Reads its configuration again, as the API does when it is asked to.
     pub fn read_files(&self) {
         let Some(parts) = &self.parts else { return };
-        if let Err(error) = parts.assembly.read_configuration() {
+        let result = parts.assembly.read_configuration();
+        let call = Call {
+            who: "node".to_owned(),
+            action: "config.reload".to_owned(),
+            parameters: [("signal".to_owned(), "SIGHUP".to_owned())].into(),
+            ..Call::default()
+        };
+        let now = parts.assembly.context().clock.now();
+        self.ground
+            .audit
+            .note(now, call, if result.is_ok() { 200 } else { 400 });
+        if let Err(error) = result {
             tracing::error!(node = %self.id(), error = %error_chain(&error), "the files of this node cannot be put into force");
         }
     }

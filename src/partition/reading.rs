@@ -27,13 +27,13 @@ use crate::wire::values;
 
 impl From<ReadError> for RegionError {
     fn from(error: ReadError) -> Self {
-        Self::Internal(error_chain(&error))
+        Self::Unreadable(error_chain(&error))
     }
 }
 
 impl From<StoreError> for RegionError {
     fn from(error: StoreError) -> Self {
-        Self::Internal(error_chain(&error))
+        Self::Unreadable(error_chain(&error))
     }
 }
 

@@ -4,6 +4,7 @@ use crate::context::errors::RegionError;
 use crate::model::workspace::ApplyError;
 use crate::partition::engine::{Command, InFlight, PartitionEngine, Waiting};
 use crate::partition::maintenance::tell;
+use crate::ports::clock::Clock as _;
 use crate::ports::error_chain;
 use crate::ports::store::StoreError;
 use crate::storage::partition::{EntryError, ReadError};
@@ -47,7 +48,17 @@ impl PartitionEngine {
             true => RewindReason::Storage,
             false => RewindReason::Poison,
         };
-        self.refuse(waiting, &RegionError::Internal(text.clone()), reason, &text);
+        let is_unreadable = matches!(error, EntryError::Apply(ApplyError::Source(_)));
+        let rejection = if is_unreadable && self.replication.is_shared() {
+            // The node gives up its leadership, and the next leader can serve a retry.
+            self.context.health.on_unreadable(self.context.clock.tick());
+            RegionError::unavailable(
+                "the leader of the partition cannot read its disk: nothing was done; retry in a few seconds, when another node has taken over",
+            )
+        } else {
+            RegionError::Internal(text.clone())
+        };
+        self.refuse(waiting, &rejection, reason, &text);
         if may_recover {
             tracing::error!(region = %self.context.identity.region, partition = %self.partition, error = %text, "rows could not be read");
             self.wait_for_store(text, false);

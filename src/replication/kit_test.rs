@@ -14,7 +14,7 @@ use crate::config::ReplicationOptions;
 use crate::context::access::{AccessCatalog, AccessRules};
 use crate::context::admissions::Admissions;
 use crate::context::chunk_sweeps::ChunkSweeps;
-use crate::context::counts::ConflictCounts;
+use crate::context::counts::{ConflictCounts, Counter};
 use crate::context::failures::Failures;
 use crate::context::group_table::{GroupTable, GroupView};
 use crate::context::health::HealthMonitor;
@@ -258,6 +258,7 @@ impl TestNode {
             usage: UsageTable::new(partitions),
             admissions: Admissions::default(),
             conflicts: ConflictCounts::default(),
+            read_failovers: Counter::default(),
             breaches: Arc::default(),
             tracer: Arc::new(tracer),
             answering: OnceLock::new(),

@@ -92,6 +92,7 @@ struct State {
     full: bool,
     failures: Vec<FailedWrite>,
     view_error: Option<StoreError>,
+    read_error: Option<StoreError>,
     /// A write failed: the next one reopens the store first.
     suspect: bool,
     generation: u64,
@@ -160,6 +161,19 @@ impl MemoryStore {
         self.state().view_error = error;
     }
 
+    /// Makes reads of rows and of the listing index fail with `error` until it is cleared.
+    pub fn set_read_error(&self, error: Option<StoreError>) {
+        self.state().read_error = error;
+    }
+
+    fn readable(&self, family: Family) -> Result<MutexGuard<'_, State>, StoreError> {
+        let state = self.state();
+        match (&state.read_error, family) {
+            (Some(error), Family::Rows | Family::Names) => Err(error.clone()),
+            _ => Ok(state),
+        }
+    }
+
     fn state(&self) -> MutexGuard<'_, State> {
         self.state.lock()
     }
@@ -175,7 +189,7 @@ fn nowhere() -> PathBuf {
 
 impl Store for MemoryStore {
     fn get(&self, family: Family, key: &[u8]) -> Result<Option<Bytes>, StoreError> {
-        Ok(self.state().live.rows(family).get(key).cloned())
+        Ok(self.readable(family)?.live.rows(family).get(key).cloned())
     }
 
     fn scan(&self, family: Family, from: &[u8], to: &[u8], visit: Visit<'_>) -> Result<(), StoreError> {
@@ -183,7 +197,7 @@ impl Store for MemoryStore {
             return Ok(());
         }
         // Not under the lock: `visit` may use the store.
-        let rows = Arc::clone(self.state().live.rows(family));
+        let rows = Arc::clone(self.readable(family)?.live.rows(family));
         for (key, value) in rows.range::<[u8], _>(half_open(from, to)) {
             if visit(key, value).is_break() {
                 break;
@@ -196,7 +210,7 @@ impl Store for MemoryStore {
         if from >= to {
             return Ok(None);
         }
-        let state = self.state();
+        let state = self.readable(family)?;
         let rows = state.live.rows(family);
         let last = rows.range::<[u8], _>(half_open(from, to)).next_back();
         Ok(last.map(|(key, value)| (key.clone(), value.clone())))

@@ -14,6 +14,7 @@ mod identity;
 mod memory;
 mod node_chunks;
 pub mod partition;
+pub mod permissions;
 mod rocks;
 mod rocks_errors;
 mod rocks_open;

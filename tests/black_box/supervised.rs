@@ -1,7 +1,9 @@
 //! What supervisors do to a process: signals, logs that nobody reads, variables that nobody has filled.
 
+use std::os::unix::fs::PermissionsExt as _;
 use std::process::{Child, Stdio};
 
+use rustix::fs::{CWD, Mode, OFlags, mkfifoat, open};
 use rustix::process::{Pid, Signal, kill_process};
 
 use crate::harness::{Cluster, Region, atoll_command, check, wait_until};
@@ -117,4 +119,69 @@ async fn a_hang_up_makes_a_node_read_its_files_again() {
     us.waits_for_log("nonsense").await;
     us.put("k", "v").await;
     us.stop().await;
+}
+
+/// Replaces the configuration with a FIFO, calls `start`, and sends SIGHUP while the process is
+/// blocked on reading the FIFO. Later reads of the configuration return `afterwards`.
+async fn hang_up_during_startup(
+    region: &Region,
+    afterwards: impl Fn(String) -> String,
+    start: impl FnOnce() -> Process,
+) -> Process {
+    let path = region.config();
+    let text = std::fs::read_to_string(&path).unwrap();
+    std::fs::remove_file(&path).unwrap();
+    mkfifoat(CWD, &path, Mode::RWXU).unwrap();
+    let process = start();
+    let fifo = wait_until("the process opens its configuration", async || {
+        open(
+            &path,
+            OFlags::WRONLY | OFlags::NONBLOCK | OFlags::CLOEXEC,
+            Mode::empty(),
+        )
+    })
+    .await;
+    std::fs::remove_file(&path).unwrap();
+    std::fs::write(&path, afterwards(text.clone())).unwrap();
+    process.signal(Signal::HUP);
+    rustix::io::write(fifo, text.as_bytes()).unwrap();
+    process
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn sighup_during_startup_reloads_the_configuration_afterwards() {
+    let cluster = Cluster::prepare("").await;
+    let us = cluster.us();
+    let require_keys = |text| format!("{text}[auth]\nanonymous = \"reader\"\n");
+    let _process = hang_up_during_startup(us, require_keys, || spawn_with_pipe(us, &[])).await;
+    wait_until("the new configuration is in force", async || {
+        let answer = us.try_call("GET", "/v1/cluster/status", &[], Vec::new()).await;
+        let status = answer.map_err(|error| error.to_string())?.status;
+        check(status == 401, status)
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn dev_without_a_terminal_survives_sighup() {
+    let cluster = Cluster::builder().regions(1).nodes(1).prepare().await;
+    let (us, data) = (cluster.us(), cluster.folder().join("dev"));
+    let start = || {
+        let mut command = atoll_command();
+        command
+            .args(["dev", "--config"])
+            .arg(us.config())
+            .arg("--data")
+            .arg(&data);
+        Process(
+            command
+                .stdout(Stdio::null())
+                .stderr(Stdio::null())
+                .spawn()
+                .unwrap(),
+        )
+    };
+    let _process = hang_up_during_startup(us, |text| text, start).await;
+    serves(us).await;
+    assert_eq!(data.metadata().unwrap().permissions().mode() & 0o777, 0o700);
 }

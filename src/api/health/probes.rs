@@ -10,7 +10,7 @@ use utoipa::ToSchema;
 
 use crate::api::http_request::HttpRequest;
 use crate::api::problem::Problem;
-use crate::api::{Api, answer};
+use crate::api::{Api, answer, redact};
 use crate::context::views::HealthView;
 
 /// What a probe says that wants to be told apart.
@@ -49,7 +49,11 @@ pub(super) async fn probe(
     };
     let body = Health {
         state: health.state.name(),
-        reasons: health.reasons,
+        reasons: health
+            .reasons
+            .iter()
+            .map(|reason| redact::health_reason(reason))
+            .collect(),
     };
     Ok(answer::json_with_status(status, &body))
 }

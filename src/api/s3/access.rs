@@ -2,7 +2,6 @@
 //! protocols roles and policies decide (`context/policies.rs`). The policy of a temporary key is asked here alone: other nodes hear of its parent.
 
 use std::collections::BTreeSet;
-use std::net::IpAddr;
 use std::sync::Arc;
 
 use async_trait::async_trait;
@@ -12,8 +11,6 @@ use s3s::access::{S3Access, S3AccessContext};
 use s3s::{S3Error, S3ErrorCode, S3Result};
 
 use crate::api::access::{self, Caller};
-use crate::api::audit::Audited;
-use crate::api::endpoints::Verb;
 use crate::api::problem::Code;
 use crate::api::s3::body::decode_chunks;
 use crate::api::s3::call::{Asked, Call, OpenBucket, key, no_such_bucket, no_such_key, version_id};
@@ -61,6 +58,7 @@ impl Call {
     }
 
     fn denied(&self, caller: &Caller, what: &str) -> S3Error {
+        self.trail.lock().has_denial = true;
         // It may be for a page, or for a proxy on the way. Strangers who have a role passed that, and asking again would count them again.
         if caller.principal == Principal::Stranger
             && caller.grant.namespaces.is_some()
@@ -87,6 +85,21 @@ impl Call {
             caller, admission, ..
         } = self.asked();
         self.look_at_policies(attempt, caller, admission).await
+    }
+
+    /// Requires permission to read an object before a write may compare its entity tag, size or
+    /// modification time. The entity tag is a hash of the content, so a comparison tests a guess.
+    pub(super) async fn allow_comparison(
+        &self,
+        bucket: &Namespace,
+        key: &Key,
+        version: Option<&str>,
+    ) -> Result<(), S3Error> {
+        let reading = Attempt {
+            version,
+            ..Attempt::new("GetObject", bucket, Some(key.as_str()))
+        };
+        Box::pin(self.allow(&reading)).await.map(drop)
     }
 
     async fn look_at_policies(
@@ -385,20 +398,6 @@ impl Call {
         })
     }
 
-    fn audited(&self, question: &Question, asker: Principal) -> Option<Box<Audited>> {
-        let from = (&self.head.headers, self.head.extensions.get::<IpAddr>().copied());
-        let writes = Verb::of(&self.head.method).is_none_or(Verb::writes);
-        let needed = (permission(&question.operation, false).role(), writes);
-        Audited::new(&self.api, from, asker, needed, || {
-            let names = question.bucket.iter().chain(&question.key);
-            let names = names.map(|name| name.replace('%', "%25").replace('/', "%2F"));
-            AuditedCall {
-                resource: names.collect::<Vec<_>>().join("/"),
-                ..self.audited_call(format!("s3.{}", question.operation))
-            }
-        })
-    }
-
     /// What the audit log is told of any request.
     pub(super) fn audited_call(&self, action: String) -> AuditedCall {
         AuditedCall {
@@ -428,10 +427,11 @@ fn said_of(object: &ObjectView) -> impl Iterator<Item = (ConditionKey, String)> 
 }
 
 /// What somebody wants to do.
-struct Question {
-    operation: String,
-    bucket: Option<String>,
-    key: Option<String>,
+#[derive(Clone)]
+pub(super) struct Question {
+    pub(super) operation: String,
+    pub(super) bucket: Option<String>,
+    pub(super) key: Option<String>,
 }
 
 /// Asks for the library.
@@ -453,7 +453,8 @@ impl S3Access for Access {
         let call = &self.0;
         let mut asker = Principal::Stranger;
         let decided = call.decide(&question, &mut asker).await;
-        let mut audited = call.audited(&question, asker);
+        let mut audited = call.audited(&question, asker, false);
+        call.trail.lock().identified = Some((question.clone(), asker));
         let mut begun = Ok(());
         if let Some(audited) = audited.as_mut().filter(|_| decided.is_ok()) {
             let parameters = call.parameters();
@@ -463,7 +464,7 @@ impl S3Access for Access {
             let parameters: Vec<_> = parameters.collect();
             begun = audited.begin(&call.api, &parameters).await;
         }
-        *call.audited.lock() = audited;
+        call.trail.lock().audited = audited;
         begun.map_err(|problem| of_problem(&problem))?;
         // First, so that a policy that requires encryption does not hide that it is unsupported.
         guard::check_features(&call.head.headers)?;

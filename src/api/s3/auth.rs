@@ -44,6 +44,7 @@ pub(super) struct Signatures(pub(super) Arc<Call>);
 #[async_trait]
 impl S3Auth for Signatures {
     async fn get_secret_key(&self, access_key: &str) -> S3Result<SecretKey> {
+        self.0.trail.lock().claimed_key = Some(access_key.to_owned());
         if let Some(token) = token(&self.0) {
             return temporary_secret(&self.0, access_key, &token).await;
         }

@@ -14,8 +14,8 @@ use tokio::time::{Instant, sleep, timeout};
 
 use crate::api::Api;
 use crate::api::access::Caller;
-use crate::api::audit::Audited;
 use crate::api::body::RequestBody;
+use crate::api::s3::audit::Trail;
 use crate::api::s3::auth::Signer;
 use crate::api::s3::body::SharedBody;
 use crate::api::s3::errors::{error, of_name, of_region};
@@ -33,6 +33,7 @@ use crate::model::hlc::WallTime;
 use crate::model::ids::{Key, Namespace, RegionId, SubKey};
 use crate::model::object::parse_version_id;
 use crate::model::policy::RequestContext;
+use crate::model::record::RecordType;
 use crate::model::request::{
     Action, Applied, Operation, Precondition, Query, Request, Transaction, WriteRefusal, WriteRequest,
 };
@@ -70,7 +71,7 @@ pub(super) struct Call {
     pub(super) asked: OnceLock<Asked>,
     /// What the library gets in place of the document of the request, which it cannot read as it is: see `rewriting`.
     pub(super) document: OnceLock<Bytes>,
-    pub(super) audited: Mutex<Option<Box<Audited>>>,
+    pub(super) trail: Mutex<Trail>,
     /// Shared by all access checks of the request, including those for each key of a bulk delete.
     pub(super) policy_budget: PolicyBudget,
     /// Shared by the repeated checks in [`Self::execute`], which cost as much as the first ones.
@@ -135,7 +136,7 @@ impl Call {
             form: OnceLock::new(),
             asked: OnceLock::new(),
             document: OnceLock::new(),
-            audited: Mutex::default(),
+            trail: Mutex::default(),
             policy_budget: PolicyBudget::default(),
             recheck_budget: PolicyBudget::default(),
         }
@@ -311,6 +312,30 @@ impl Call {
         Ok(self.write_with_versioning(bucket, key, writes).await?.0)
     }
 
+    /// Requires read permission for conditions that compare an entity tag, since they test a guess.
+    async fn authorize_conditions(
+        &self,
+        bucket: &OpenBucket,
+        key: &Key,
+        writes: &[(Precondition, Operation)],
+    ) -> Result<(), S3Error> {
+        for (condition, operation) in writes {
+            let compares = match condition {
+                Precondition::Matches(tags) | Precondition::DiffersFrom(tags) => !tags.is_empty(),
+                Precondition::None
+                | Precondition::CurrentIs(_)
+                | Precondition::Exists
+                | Precondition::Absent => false,
+            };
+            if compares && operation.record_type() == RecordType::Object {
+                let version = operation.only_part().map(SubKey::as_str);
+                let version = version.filter(|_| bucket.settings.versioning != Versioning::Off);
+                self.allow_comparison(&bucket.name, key, version).await?;
+            }
+        }
+        Ok(())
+    }
+
     /// Like [`Self::write`], and also returns the versioning state that the writes were made under.
     ///
     /// The settings in `bucket` may be outdated, because a request body can take hours. The writes
@@ -321,6 +346,7 @@ impl Call {
         key: &Key,
         writes: Vec<(Precondition, Operation)>,
     ) -> Result<(Vec<Applied>, Versioning), S3Error> {
+        self.authorize_conditions(bucket, key, &writes).await?;
         let deadline = Instant::now() + self.api.settings.write_timeout;
         let namespaces = &self.api.region.context().namespaces;
         let (answer, versioning) = loop {
@@ -338,7 +364,7 @@ impl Call {
             }));
             match self.execute(&bucket.context, request).await {
                 Err(RegionError::BucketChanged) if Instant::now() < deadline => {
-                    sleep(SETTINGS_RETRY_DELAY).await
+                    sleep(SETTINGS_RETRY_DELAY).await;
                 }
                 answer => break (answer.map_err(of_region)?, settings.versioning),
             }

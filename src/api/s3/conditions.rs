@@ -116,6 +116,8 @@ impl Conditions {
             }
             _ => {}
         }
+        call.allow_comparison(&bucket.name, key, id.as_ref().map(SubKey::as_str))
+            .await?;
         // The home region decides all conditions, including those that need a read.
         let home = OpenBucket {
             at_home: true,

@@ -17,8 +17,8 @@ const UNREADABLE: &str = "failed to parse";
 #[derive(Clone)]
 pub(super) struct XmlBody(pub(super) Bytes);
 
-/// Puts an answer right.
-pub(super) async fn correct(call: &Call, response: &mut Response<Body>) {
+/// Corrects a response, and returns its S3 error code if it has one.
+pub(super) async fn correct(call: &Call, response: &mut Response<Body>) -> Option<String> {
     let status = response.status();
     if status == StatusCode::SEE_OTHER {
         quote_tag(response.headers_mut());
@@ -35,7 +35,7 @@ pub(super) async fn correct(call: &Call, response: &mut Response<Body>) {
         .get(header::CONTENT_TYPE)
         .is_some_and(|of| of == "application/xml");
     if !is_refused && (is_object || !is_xml) {
-        return;
+        return None;
     }
     // Documents are already in memory.
     let body = std::mem::take(response.body_mut());
@@ -45,7 +45,7 @@ pub(super) async fn correct(call: &Call, response: &mut Response<Body>) {
     };
     if !is_refused && !tells_attributes && !document.contains(&b'\r') {
         *response.body_mut() = Body::from(document);
-        return;
+        return None;
     }
     // An XML parser would turn a literal carriage return into a line feed.
     let document = String::from_utf8_lossy(&document).replace('\r', "&#13;");
@@ -58,7 +58,12 @@ pub(super) async fn correct(call: &Call, response: &mut Response<Body>) {
         false if tells_attributes => without_quotes(&document),
         false => document,
     };
+    let code = corrected
+        .split_once("<Code>")
+        .and_then(|(_, rest)| rest.split_once('<'));
+    let code = code.filter(|_| is_refused).map(|(code, _)| code.to_owned());
     *response.body_mut() = Body::from(corrected);
+    code
 }
 
 fn is_unmet(document: &str) -> bool {

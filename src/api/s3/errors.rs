@@ -5,6 +5,7 @@ use axum::http::{HeaderMap, HeaderValue, Response, StatusCode, header};
 use s3s::{S3Error, S3ErrorCode};
 
 use crate::api::problem::{Code, Problem};
+use crate::api::redact::internal_details;
 use crate::context::errors::RegionError;
 use crate::model::ids::NameError;
 
@@ -48,12 +49,16 @@ pub(super) fn of_region(failed: RegionError) -> S3Error {
         | RegionError::NotHeld(_)
         | RegionError::NotHome(_)
         | RegionError::BucketChanged
-        | RegionError::TimedOut { .. } => later(S3ErrorCode::ServiceUnavailable, failed.to_string(), 1),
+        | RegionError::TimedOut { .. } => later(
+            S3ErrorCode::ServiceUnavailable,
+            internal_details(&failed.to_string()),
+            1,
+        ),
         RegionError::NotAllowed(_) | RegionError::KeyNeeded(_) => {
             error(S3ErrorCode::AccessDenied, failed.to_string())
         }
         RegionError::QuotaUsedUp(detail) => quota_used_up(detail),
-        RegionError::Internal(detail) => {
+        RegionError::Internal(detail) | RegionError::Unreadable(detail) => {
             tracing::error!(detail, "a request for objects failed");
             internal()
         }

@@ -71,7 +71,8 @@ pub(super) fn join_repeated(headers: &mut HeaderMap) {
         // Two joined dates or ranges are an invalid value, which is then ignored.
         "range" => true,
         name if name.starts_with("if-") || name.starts_with("x-amz-copy-source-if-") => true,
-        name => name.starts_with("x-amz-meta-"),
+        "access-control-request-headers" | "x-amz-trailer" => true,
+        name => name.starts_with("x-amz-meta-") || name.starts_with("x-amz-grant-"),
     };
     let repeated = headers
         .keys()
@@ -152,6 +153,21 @@ pub(super) fn kept_metadata(metadata: Option<Metadata>) -> Result<Vec<(String, S
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn lists_that_were_split_into_several_lines_are_joined() {
+        for name in [
+            "x-amz-grant-read",
+            "x-amz-trailer",
+            "access-control-request-headers",
+        ] {
+            let mut headers = HeaderMap::new();
+            headers.append(name, HeaderValue::from_static("a"));
+            headers.append(name, HeaderValue::from_static("b"));
+            join_repeated(&mut headers);
+            assert_eq!(header_text(&headers, name), Some("a,b"), "{name}");
+        }
+    }
 
     #[test]
     fn what_is_sent_twice_counts_as_one_where_it_is_a_list() {

@@ -12,6 +12,7 @@
 mod access;
 mod acl;
 mod attributes;
+mod audit;
 mod auth;
 mod body;
 mod buckets;
@@ -131,12 +132,10 @@ pub(super) async fn answer(api: Arc<Api>, request: Request) -> Result<Response<B
         span.in_scope(|| tracing::error!(panic, "a request over S3 has panicked"));
         errors::response(errors::internal())
     });
-    corrections::correct(&call, &mut response).await;
+    let code = corrections::correct(&call, &mut response).await;
+    // Log first, because `finish` waits for the client, which may disconnect instead.
+    call.end_audit(response.status(), code).await;
     finish(&call, &mut response).await;
-    let audited = call.audited.lock().take();
-    if let Some(audited) = audited {
-        Box::pin(audited.end(&call.api, response.status(), None)).await;
-    }
     if call.head.method == Method::HEAD {
         // The library has said how long an object is.
         *response.body_mut() = Body::empty();

@@ -251,6 +251,8 @@ async fn delete_one(
 ) -> Result<Deleted, S3Error> {
     let key = key(name)?;
     if wanted.size.is_some() || wanted.modified.is_some() {
+        let version = id.as_ref().map(SubKey::as_str);
+        call.allow_comparison(&bucket.name, &key, version).await?;
         // The home region decides all conditions, including those that need a read.
         bucket.at_home = true;
         let Some(found) = call.version(&bucket, &key, id.clone()).await? else {

@@ -205,19 +205,21 @@ fn policy(text: &str) -> S3Result<Policy> {
         .map_err(|wrong| refused("MalformedPolicyDocument", format!("correct the policy: {wrong}")))
 }
 
-/// It is logged as requests for data are: every reader may ask as often as he likes, and must not fill the log.
+/// Logs the request. Any reader can request credentials, so the lines are rate-limited unless
+/// `audit.data` is on.
 async fn audit(call: &Call, asker: Principal, key: Option<&TemporaryKey>) -> S3Result<()> {
     let from = (&call.head.headers, call.head.extensions.get::<IpAddr>().copied());
-    let mut audited = Audited::new(&call.api, from, asker, (Role::Reader, false), || AuditedCall {
-        resource: key.map(|key| key.session.clone()).unwrap_or_default(),
-        ..call.audited_call("sts.AssumeRole".to_owned())
-    });
+    let mut audited =
+        Audited::security_event(&call.api, from, asker, (Role::Reader, false), || AuditedCall {
+            resource: key.map(|key| key.session.clone()).unwrap_or_default(),
+            ..call.audited_call("sts.AssumeRole".to_owned())
+        });
     if let (Some(audited), Some(key)) = (&mut audited, key) {
         let until = wall_time_text(key.until);
         let begun = audited.begin(&call.api, &[("until", until.as_str())]).await;
         begun.map_err(|problem| of_problem(&problem))?;
     }
-    *call.audited.lock() = audited;
+    call.trail.lock().audited = audited;
     Ok(())
 }
 

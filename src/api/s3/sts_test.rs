@@ -478,3 +478,106 @@ async fn the_audit_log_names_parent_and_session_and_has_no_token() {
     ];
     assert_eq!(told, expected);
 }
+
+#[tokio::test]
+async fn every_kind_of_failed_s3_authentication_is_audited() {
+    let data = tempfile::tempdir().unwrap();
+    let (ports, log) = audit_test::ports(data.path());
+    let guarded = Guarded::start_on(None, ports).await;
+    let (node, now) = (&guarded.server.node, SystemTime::now());
+    let expect_logged = async |answer: Answer, field: &str, key: &str| {
+        let (id, secret) = key.split_once('.').unwrap();
+        let lines = audit_test::lines(data.path(), &log).await;
+        let is_it = |line: &&Value| line["request"] == answer.header("x-amz-request-id");
+        let line = lines.iter().find(is_it).unwrap_or_else(|| panic!("{answer:?}"));
+        assert_eq!(
+            (&line[field], &line["outcome"]),
+            (&json!(id), &json!(answer.status.as_str()))
+        );
+        assert_eq!(line["error"], texts(&answer, "Code")[0]);
+        assert!(!line.to_string().contains(secret), "{line}");
+    };
+    let key = guarded.key("role=reader").await;
+    let wrong = format!("{}.wrong-secret", id_of(&key));
+    let parts = wrong.split_once('.').unwrap();
+    let form = signed_form(parts, [now, now + Duration::from_secs(60)], &[("key", "up/a")]);
+    let as_form = [("content-type", "multipart/form-data; boundary=x")];
+    let version_2 = format!("AWS {}:wrong-secret", parts.0);
+    let expired = presigned(parts, "GET /photos/a", now - Duration::from_secs(120), 60);
+    for answer in [
+        ask(node, &wrong, "GET /photos/a", "").await,
+        send(node, &presigned(parts, "GET /photos/a", now, 60), &[], "").await,
+        send(node, &expired, &[], "").await,
+        send(node, "POST /photos", &as_form, form).await,
+        send(node, "GET /photos/a", &[("authorization", &version_2)], "").await,
+        assume(node, &wrong, "").await,
+    ] {
+        expect_logged(answer, "claimed_key", &wrong).await;
+    }
+    let unknown = "AKIAUNKNOWN.wrong-secret";
+    expect_logged(ask(node, unknown, "GET /", "").await, "claimed_key", unknown).await;
+    expect_logged(ask(node, &key, "PUT /photos/a", "").await, "who", &key).await;
+    expect_logged(
+        send(node, "GET /photos/a", &[], "").await,
+        "who",
+        "stranger.wrong-secret",
+    )
+    .await;
+
+    let temporary = Temporary::new(node, &key, "RoleSessionName=job-7").await;
+    let delete = "<Delete><Object><Key>a</Key></Object></Delete>";
+    ask(node, &key, "POST /photos?delete=", delete).await.expect(200);
+    let text = audit_test::text(data.path(), &log).await;
+    assert!(
+        text.contains("job-7") && text.contains("s3.DeleteObjects"),
+        "{text}"
+    );
+
+    tokio::time::pause();
+    tokio::time::advance(Duration::from_secs(2 * 3600)).await;
+    tokio::time::resume();
+    let answer = temporary.call(node, "GET /").await;
+    refused(&answer, 400, "ExpiredToken");
+    expect_logged(answer, "claimed_key", &temporary.key).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn conditions_on_the_content_of_an_object_require_permission_to_read_it() {
+    let (guarded, admin) = guarded_buckets(&["photos"]).await;
+    let node = &guarded.server.node;
+    let stored = ask(node, &admin, "PUT /photos/pin", "1234").await.expect(200);
+    let actions = ["s3:PutObject", "s3:DeleteObject"];
+    let writer = crate::api::disclosure_test::key_allowing(&guarded, "writer", &actions).await;
+    let key = writer.split_once('.').unwrap();
+    let conditional = async |target: &str, header: (&str, &str)| {
+        send_signed(node, key, target, &[header], (UNSIGNED, "")).await
+    };
+    for guess in [stored.header("etag"), "\"0123\""] {
+        denied(&conditional("PUT /photos/pin", ("if-match", guess)).await);
+        denied(&conditional("PUT /photos/pin", ("if-none-match", guess)).await);
+        denied(&conditional("DELETE /photos/pin", ("if-match", guess)).await);
+        let delete = format!("<Delete><Object><Key>pin</Key><ETag>{guess}</ETag></Object></Delete>");
+        let deleted = ask(node, &writer, "POST /photos?delete=", &delete).await;
+        assert_eq!(texts(&deleted, "Code"), ["AccessDenied"]);
+    }
+    let since = ("if-unmodified-since", "Sat, 01 Jan 2000 00:00:00 GMT");
+    denied(&conditional("PUT /photos/pin", since).await);
+    denied(&conditional("DELETE /photos/pin", ("x-amz-if-match-size", "3")).await);
+    denied(&conditional("PUT /photos/copy", ("x-amz-copy-source", "photos/pin")).await);
+    for name in ["pin", "missing"] {
+        denied(&ask(node, &writer, &format!("GET /photos/{name}"), "").await);
+    }
+    conditional("PUT /photos/pin", ("if-none-match", "*"))
+        .await
+        .expect(412);
+    conditional("PUT /photos/new", ("if-none-match", "*"))
+        .await
+        .expect(200);
+
+    let session = Temporary::new(node, &admin, &allowing("s3:PutObject", "photos/*")).await;
+    denied(
+        &session
+            .send(node, "PUT /photos/pin", &[("if-match", "\"0123\"")], "")
+            .await,
+    );
+}

@@ -224,22 +224,27 @@ async fn only_what_admins_change_is_logged_on_a_full_disk_and_few_refusals_anywh
     let fixture = Fixture::new(u64::MAX);
     let log = fixture.open(true);
     let allowed = u64::from(limits::AUDIT_REFUSALS_PER_MINUTE);
-    for _ in 0..allowed + 5 {
-        log.refused(NOON, call("key.list", ""), 401);
+    let source = Source {
+        client: Client::Anonymous(None),
+        is_administrative: true,
+        status: 401,
+    };
+    log.refused(NOON, call("key.list", ""), source);
+    log.head().await.unwrap();
+    for _ in 1..allowed + 5 {
+        log.refused(NOON, call("key.list", ""), source);
     }
     log.head().await.unwrap();
-    // Nobody has to look into it: anybody can send them.
-    assert_eq!((fixture.lines().len() as u64, log.dropped()), (allowed, 0));
-    // A minute later it says how many there were.
-    let later = NOON.plus(Duration::from_secs(60));
-    log.refused(later, call("key.list", ""), 401);
-    log.head().await.unwrap();
-    let lines = fixture.lines();
-    let told = &lines[lines.len() - 2].call;
+    // Throttled lines do not count as dropped in the metric, because any client can cause them.
+    assert_eq!((fixture.lines().len() as u64, log.dropped()), (allowed + 1, 0));
+    let summary = fixture.lines().pop().unwrap().call;
     assert_eq!(
-        (told.action.as_str(), told.resource.as_str()),
+        (summary.action.as_str(), summary.resource.as_str()),
         ("audit.dropped", "5")
     );
+    log.refused(NOON.plus(Duration::from_secs(60)), call("key.list", ""), source);
+    log.head().await.unwrap();
+    assert_eq!(fixture.lines().pop().unwrap().call.action, "key.list");
 }
 
 #[tokio::test]
@@ -291,12 +296,12 @@ fn golden_text_of_a_line_that_other_tools_can_check() {
     assert!(line::hash(b"").starts_with("e3b0c44298fc1c14"));
     // What strangers send is cut, between characters.
     line.call.resource = "é".repeat(limits::AUDIT_TEXT_BYTES_MAX);
-    line.call.shorten();
+    line.call.shorten(limits::AUDIT_TEXT_BYTES_MAX);
     assert!(line.call.resource.len() <= limits::AUDIT_TEXT_BYTES_MAX + '…'.len_utf8());
     assert!(line.call.resource.ends_with("é…"));
     let many = (0..limits::AUDIT_TEXT_BYTES_MAX).map(|number| (number.to_string(), "x".to_owned()));
     line.call.parameters = many.collect();
-    line.call.shorten();
+    line.call.shorten(limits::AUDIT_TEXT_BYTES_MAX);
     let left = line.call.parameters.iter();
     let left: usize = left.map(|(name, value)| name.len() + value.len()).sum();
     assert!(

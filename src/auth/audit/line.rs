@@ -9,7 +9,6 @@ use serde::{Deserialize, Serialize};
 
 use crate::auth::AuthKey;
 use crate::model::ids::{NodeId, Tenant};
-use crate::model::limits;
 use crate::wire::hex;
 
 /// What stands before the proof, which is the last field.
@@ -29,6 +28,12 @@ pub struct Call {
     /// What a temporary key was called by whoever made it. `who` is then the key that he made it with.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub session: Option<String>,
+    /// The access key ID in a request that failed authentication. Any client can claim any ID.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub claimed_key: Option<String>,
+    /// The S3 error code of the response.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub error: Option<String>,
     /// Of the client, or of the balancer before it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub address: Option<IpAddr>,
@@ -58,12 +63,15 @@ impl Call {
     }
 
     /// Cuts what strangers may have made long. All parameters together are one text: clients of S3 can send any number of them.
-    pub(super) fn shorten(&mut self) {
-        let said = self.forwarded_for.iter_mut().chain(&mut self.session);
-        for text in [&mut self.resource].into_iter().chain(said) {
-            cut(text, limits::AUDIT_TEXT_BYTES_MAX);
+    pub(super) fn shorten(&mut self, bytes_max: usize) {
+        for text in [&mut self.resource].into_iter().chain(&mut self.session) {
+            cut(text, bytes_max);
         }
-        let mut left = limits::AUDIT_TEXT_BYTES_MAX;
+        // Proxies append, so the trustworthy addresses are at the end.
+        if let Some(list) = self.forwarded_for.as_mut().filter(|list| list.len() > bytes_max) {
+            list.replace_range(..list.ceil_char_boundary(list.len() - bytes_max), "…");
+        }
+        let mut left = bytes_max;
         let mut parameters = BTreeMap::new();
         for (mut name, mut value) in std::mem::take(&mut self.parameters) {
             if left == 0 {

@@ -6,6 +6,7 @@
 
 mod file;
 mod line;
+mod throttle;
 mod verify;
 mod writer;
 
@@ -28,9 +29,11 @@ use crate::config::options::AuditOptions;
 use crate::model::hlc::WallTime;
 use crate::model::ids::NodeId;
 use crate::model::limits;
+use throttle::Throttle;
 use writer::{Entry, Message, Weight, Writer};
 
 pub use line::{Call, Line};
+pub use throttle::{Client, Source};
 pub use verify::{AuditReport, read_files, verify};
 
 /// In the data folder of a node.
@@ -60,6 +63,7 @@ pub enum AuditError {
 pub struct AuditLog {
     shared: Arc<Shared>,
     messages: mpsc::Sender<Message>,
+    throttle: Mutex<Throttle>,
 }
 
 /// What the thread has in common with all others.
@@ -72,6 +76,8 @@ struct Shared {
     dropped: AtomicU64,
     /// Refused requests that are not: it takes a few in each minute.
     skipped: AtomicU64,
+    /// Time of the latest throttled request that no `audit.dropped` line covers yet.
+    throttled_at: Mutex<Option<WallTime>>,
     /// Times that it could not be written, or had lost lines.
     failures: AtomicU64,
 }
@@ -118,6 +124,7 @@ impl AuditLog {
             logs_data: AtomicBool::new(options.data),
             dropped: AtomicU64::new(0),
             skipped: AtomicU64::new(0),
+            throttled_at: Mutex::default(),
             failures: AtomicU64::new(0),
         });
         let (messages, received) = mpsc::channel(limits::AUDIT_LINES_WAITING_MAX);
@@ -125,7 +132,11 @@ impl AuditLog {
         std::thread::Builder::new()
             .name("audit".to_owned())
             .spawn(move || writer.run(received))?;
-        Ok(Self { shared, messages })
+        Ok(Self {
+            shared,
+            messages,
+            throttle: Mutex::default(),
+        })
     }
 
     /// From now on it goes by these options, and lines are proven with this key.
@@ -182,9 +193,16 @@ impl AuditLog {
         self.try_send(entry(now, call, status.to_string(), Weight::Optional));
     }
 
-    /// Somebody was refused before anything was done: without a right key, say, or since they ask too often.
-    pub fn refused(&self, now: WallTime, call: Call, status: u16) {
-        self.try_send(entry(now, call, status.to_string(), Weight::Refusal));
+    /// Records a rejected request, or another event that clients can cause at will, unless its
+    /// source has exceeded the rate limit. The limit applies before the queue, so a flood cannot
+    /// displace other lines.
+    pub fn refused(&self, now: WallTime, call: Call, source: Source) {
+        if self.throttle.lock().admit(now, source) {
+            self.try_send(entry(now, call, source.status.to_string(), Weight::Refusal));
+        } else {
+            self.shared.skipped.fetch_add(1, Ordering::Relaxed);
+            *self.shared.throttled_at.lock() = Some(now);
+        }
     }
 
     /// The last line, when it is on the disk with all that was logged before. None where there is none, or it cannot be written.
@@ -246,7 +264,10 @@ impl AuditLog {
 }
 
 fn entry(time: WallTime, mut call: Call, outcome: String, weight: Weight) -> Box<Entry> {
-    call.shorten();
+    call.shorten(match weight {
+        Weight::Needed | Weight::Optional => limits::AUDIT_TEXT_BYTES_MAX,
+        Weight::Refusal => limits::AUDIT_REJECTION_TEXT_BYTES_MAX,
+    });
     Box::new(Entry {
         time,
         call,

@@ -56,8 +56,6 @@ pub(super) struct Writer {
     is_failing: bool,
     /// When the log has last spoken of itself.
     spoken_at: WallTime,
-    /// Refused requests since then.
-    refusals: u32,
     /// Lines left out that the log has told of.
     dropped_told: u64,
 }
@@ -71,7 +69,6 @@ impl Writer {
             log: None,
             is_failing: false,
             spoken_at: WallTime::default(),
-            refusals: 0,
             dropped_told: 0,
         }
     }
@@ -131,11 +128,17 @@ impl Writer {
         let (mut missing, mut expired) = (Vec::new(), Vec::new());
         for message in batch {
             let Message::Line(entry, _) = message else {
+                // The head is requested every minute and at shutdown, so the end of a flood is
+                // reported even if no other line follows.
+                let throttled_at = self.shared.throttled_at.lock().take_if(|_| has_room);
+                if let Some(time) = throttled_at {
+                    self.report_dropped(&mut log, time);
+                }
                 is_synced = true;
                 continue;
             };
             expired.extend(self.speak(&mut log, entry.time, settings.keep));
-            if self.admits(entry.weight, has_room) {
+            if has_room || entry.weight == Weight::Needed {
                 is_synced |= entry.weight == Weight::Needed;
                 let outcome = std::mem::take(&mut entry.outcome);
                 log.add(entry.time, std::mem::take(&mut entry.call), outcome);
@@ -160,15 +163,13 @@ impl Writer {
         Ok(())
     }
 
-    fn admits(&mut self, weight: Weight, has_room: bool) -> bool {
-        match weight {
-            Weight::Needed => true,
-            Weight::Optional => has_room,
-            Weight::Refusal => {
-                self.refusals = self.refusals.saturating_add(1);
-                // `<=`: exactly the limit is written.
-                has_room && self.refusals <= limits::AUDIT_REFUSALS_PER_MINUTE
-            }
+    /// Adds an `audit.dropped` line if lines were omitted since the previous such line.
+    fn report_dropped(&mut self, log: &mut LogFile, now: WallTime) {
+        let missing = [&self.shared.dropped, &self.shared.skipped];
+        let dropped: u64 = missing.iter().map(|count| count.load(Ordering::Relaxed)).sum();
+        if dropped > self.dropped_told {
+            log.add_note(now, "audit.dropped", dropped - self.dropped_told);
+            self.dropped_told = dropped;
         }
     }
 
@@ -184,16 +185,8 @@ impl Writer {
         if now.as_millis().abs_diff(before.as_millis()) < MINUTE_MS {
             return Vec::new();
         }
-        (self.spoken_at, self.refusals) = (now, 0);
-        let missing = [&self.shared.dropped, &self.shared.skipped];
-        let dropped: u64 = missing
-            .map(|missing| missing.load(Ordering::Relaxed))
-            .iter()
-            .sum();
-        if dropped > self.dropped_told {
-            log.add_note(now, "audit.dropped", dropped - self.dropped_told);
-            self.dropped_told = dropped;
-        }
+        self.spoken_at = now;
+        self.report_dropped(log, now);
         if now.as_millis() / DAY_MS == before.as_millis() / DAY_MS {
             return Vec::new();
         }

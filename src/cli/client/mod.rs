@@ -29,7 +29,6 @@ use serde::de::DeserializeOwned;
 use crate::cli::connection::RequestOptions;
 use crate::cli::endpoints::BaseUrl;
 use crate::cli::{credentials, limits};
-use crate::ports::error_chain;
 use crate::transport::https::{ConnectError, HttpClient, http_client};
 
 pub(crate) use error::ClientError;
@@ -116,11 +115,27 @@ impl Client {
         options: &RequestOptions,
         timeout: Duration,
     ) -> Result<Self, ClientError> {
-        let tls = base.tls(options.authorities());
-        let tls = tls.map_err(|error| ClientError::Setup(error_chain(&error)))?;
+        let key = credentials::key_to_send(std::slice::from_ref(&base), options)?;
+        let mut client = Self::without_key(base, options, timeout)?;
+        if let Some(key) = key {
+            let value = HeaderValue::from_str(&key.authorization());
+            let mut value = value.expect("a key has only visible ASCII");
+            // Keeps the key out of debug output.
+            value.set_sensitive(true);
+            client.headers.insert(AUTHORIZATION, value);
+        }
+        Ok(client)
+    }
+
+    /// Creates a client that sends no `Authorization` header.
+    pub(crate) fn without_key(
+        base: BaseUrl,
+        options: &RequestOptions,
+        timeout: Duration,
+    ) -> Result<Self, ClientError> {
         Ok(Self {
-            http: http_client(tls, limits::CONNECT_TIMEOUT),
-            headers: default_headers(&base, options)?,
+            http: http_client(credentials::tls_for(&base, options)?, limits::CONNECT_TIMEOUT),
+            headers: default_headers(options)?,
             base,
             timeout,
         })
@@ -277,7 +292,7 @@ fn absent_as_none<T>(result: Result<T, ClientError>) -> Result<Option<T>, Client
     }
 }
 
-fn default_headers(base: &BaseUrl, options: &RequestOptions) -> Result<HeaderMap, ClientError> {
+fn default_headers(options: &RequestOptions) -> Result<HeaderMap, ClientError> {
     let mut headers = HeaderMap::new();
     let mut insert = |name: &'static str, text: &str| {
         let value = HeaderValue::from_str(text)
@@ -292,13 +307,6 @@ fn default_headers(base: &BaseUrl, options: &RequestOptions) -> Result<HeaderMap
     }
     if let Some(session) = &options.session {
         insert("atoll-session", session)?;
-    }
-    if let Some(key) = credentials::key_for(base, options)? {
-        let shown = HeaderValue::from_str(&key.authorization());
-        let mut shown = shown.expect("a key has only visible ASCII");
-        // So that it stands in no log.
-        shown.set_sensitive(true);
-        headers.insert(AUTHORIZATION, shown);
     }
     Ok(headers)
 }

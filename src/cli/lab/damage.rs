@@ -14,7 +14,7 @@ use crate::model::placement::partition_of;
 use crate::model::record::{RecordId, RecordType};
 use crate::model::rows::Row;
 use crate::ports::store::{Durability, Family, Store, WriteSet};
-use crate::storage::{RocksConfig, RocksStore, read};
+use crate::storage::{RocksConfig, RocksStore, permissions, read};
 use crate::wire::keys::digest::{DigestKey, decode_sum, encode_sum};
 use crate::wire::keys::row::RowKey;
 use crate::wire::values::decode_row;
@@ -47,6 +47,8 @@ impl DamageArgs {
     }
 
     fn damage(&self) -> Result<(), Box<dyn Error>> {
+        permissions::create_private_files();
+        permissions::check_owner(&self.data)?;
         let no_folder = || {
             format!(
                 "{} is no data folder: name that of a stopped node",

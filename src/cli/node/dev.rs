@@ -111,12 +111,11 @@ enum DevError {
 impl DevArgs {
     /// Runs all regions until a signal.
     pub(crate) fn run(self) -> ExitCode {
-        let _logs = self.telemetry.start_logs();
-        super::run(self.dev())
+        let telemetry = self.telemetry.clone();
+        super::run(|| telemetry.start_logs(), |signals| self.dev(signals))
     }
 
-    async fn dev(self) -> Result<(), Box<dyn Error>> {
-        let mut signals = Signals::new()?;
+    async fn dev(self, mut signals: Signals) -> Result<(), Box<dyn Error>> {
         let config = self.load()?;
         prepare_folder(&self.data, self.fresh)?;
         let certificates = self.data.join("certs");
@@ -140,7 +139,7 @@ impl DevArgs {
         };
         let nodes = tokio::select! {
             started = self.start_all(&config, relay.as_ref(), &certificates, &traces) => started?,
-            _ = signals.next() => return Ok(()),
+            () = signals.end() => return Ok(()),
         };
         let mut welcome = welcome(&nodes, &config, &self.data);
         if let Some(relay) = &relay {
@@ -148,7 +147,7 @@ impl DevArgs {
         }
         // Whoever has closed the output may still want the regions.
         let _ = tell(&welcome);
-        signals.next().await;
+        signals.end_of_foreground().await;
         note("stopping: requests under way are finished first (Ctrl-C again stops at once)");
         signals.or_at_once(stop_all(nodes)).await;
         traces.finish().await;

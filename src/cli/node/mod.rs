@@ -14,7 +14,10 @@ pub(super) use serve::ServeArgs;
 pub(super) use verify::VerifyArgs;
 
 use crate::cli::error::note;
+use crate::node::Logs;
 use crate::ports::error_chain;
+use crate::storage::permissions;
+use signals::Signals;
 
 /// Prints why a command failed.
 pub(super) fn fail(error: &dyn Error) -> ExitCode {
@@ -22,14 +25,25 @@ pub(super) fn fail(error: &dyn Error) -> ExitCode {
     ExitCode::FAILURE
 }
 
-/// Runs a server to its end, with as many workers as there are processors.
-pub(super) fn run(server: impl Future<Output = Result<(), Box<dyn Error>>>) -> ExitCode {
+/// Runs a server to completion. Signal handlers are installed before anything else is started, so
+/// that signals during startup are deferred instead of killing the process.
+pub(super) fn run<F: Future<Output = Result<(), Box<dyn Error>>>>(
+    start_logs: impl FnOnce() -> Logs,
+    server: impl FnOnce(Signals) -> F,
+) -> ExitCode {
     let runtime = match tokio::runtime::Builder::new_multi_thread().enable_all().build() {
         Ok(runtime) => runtime,
         Err(error) => return fail(&error),
     };
-    match runtime.block_on(server) {
-        Ok(()) => ExitCode::SUCCESS,
-        Err(error) => fail(&*error),
-    }
+    let signals = match runtime.block_on(async { Signals::new() }) {
+        Ok(signals) => signals,
+        Err(error) => return fail(&error),
+    };
+    permissions::create_private_files();
+    let _logs = start_logs();
+    let result = runtime.block_on(server(signals));
+    let code = result.map_or_else(|error| fail(&*error), |()| ExitCode::SUCCESS);
+    // Tasks may still log while the runtime shuts down.
+    drop(runtime);
+    code
 }

@@ -88,15 +88,14 @@ fn parse_peer(text: &str) -> Result<(RegionId, HostPort), String> {
 impl ServeArgs {
     /// Runs the node until a signal.
     pub(crate) fn run(self) -> ExitCode {
-        let _logs = self.telemetry.start_logs();
-        super::run(self.serve())
+        let telemetry = self.telemetry.clone();
+        super::run(|| telemetry.start_logs(), |signals| self.serve(signals))
     }
 
-    async fn serve(self) -> Result<(), Box<dyn Error>> {
+    async fn serve(self, mut signals: Signals) -> Result<(), Box<dyn Error>> {
         let (path, region, peers) = (self.config.clone(), self.region, self.peer);
         let load = move || load(&path, &region, &peers);
         let mut config = load()?;
-        let mut signals = Signals::new()?;
         let traces = self.telemetry.start_traces()?;
         let beside = self
             .config

@@ -1,5 +1,9 @@
-//! What signals ask of a server: Ctrl-C and SIGTERM to end, the first in order and the second at once; SIGHUP to read its files
-//! again, as after `systemctl reload`, or to end where they are read at the start only.
+//! Signal handling for servers.
+//!
+//! SIGINT and SIGTERM start a graceful shutdown, and a second signal exits immediately. SIGHUP
+//! makes `serve` reload its files. It stops `dev` and `wan` only if they run in a terminal.
+
+use std::io::{self, IsTerminal as _};
 
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
@@ -21,6 +25,8 @@ pub(crate) struct Signals {
     interrupt: Signal,
     terminate: Signal,
     hang_up: Signal,
+    /// Whether output went to a terminal at startup. `nohup` and supervisors redirect it.
+    has_terminal: bool,
 }
 
 impl Signals {
@@ -29,6 +35,7 @@ impl Signals {
             interrupt: signal(SignalKind::interrupt())?,
             terminate: signal(SignalKind::terminate())?,
             hang_up: signal(SignalKind::hangup())?,
+            has_terminal: io::stdout().is_terminal() || io::stderr().is_terminal(),
         })
     }
 
@@ -41,9 +48,17 @@ impl Signals {
         }
     }
 
-    /// Waits for one that ends a server whose files can be read again.
+    /// Waits for SIGINT or SIGTERM. A SIGHUP stays pending for the next call to [`Self::next`].
     pub(crate) async fn end(&mut self) {
-        while self.next().await == Asked::HangUp {}
+        tokio::select! {
+            _ = self.interrupt.recv() => {}
+            _ = self.terminate.recv() => {}
+        }
+    }
+
+    /// Waits for SIGINT or SIGTERM, or for the terminal to close.
+    pub(crate) async fn end_of_foreground(&mut self) {
+        while self.next().await == Asked::HangUp && !self.has_terminal {}
     }
 
     /// Runs `stopping` to its end, unless another signal asks for that: then the process ends at once.

@@ -12,6 +12,7 @@ use crate::cli::node::fail;
 use crate::cli::output::tell;
 use crate::node::init_telemetry;
 use crate::node::verify::{VerifyReport, verify};
+use crate::storage::permissions;
 
 /// Arguments of `atoll verify`.
 #[derive(Debug, Args)]
@@ -42,6 +43,10 @@ pub(crate) struct VerifyArgs {
 impl VerifyArgs {
     /// Verifies, prints, and gives the exit code.
     pub(crate) fn run(self, as_json: bool) -> ExitCode {
+        permissions::create_private_files();
+        if let Err(error) = permissions::check_owner(&self.data) {
+            return fail(&error);
+        }
         let _logs = init_telemetry(false);
         let bar = ProgressBar::new_spinner();
         if let Ok(style) = ProgressStyle::with_template("{spinner} partition {pos} done, {elapsed}") {

@@ -1,7 +1,6 @@
 //! `atoll object get`: objects become files. A file takes its place only when all of its bytes are there and right; until then they are in one
 //! beside it, with which a later try goes on.
 
-use std::fs::OpenOptions;
 use std::io::Write as _;
 use std::path::{Path, PathBuf};
 use std::pin::pin;
@@ -17,6 +16,7 @@ use crate::cli::object::checksum::{self, CRC64NVME, Checksum, Kind};
 use crate::cli::object::folder::place_in;
 use crate::cli::object::transfer::{Moved, Transfer};
 use crate::cli::object::{RequestsArg, absent, below, checksum_of_file, named, pages};
+use crate::cli::output::replacing;
 use crate::cli::text;
 
 /// Arguments of `object get`.
@@ -157,7 +157,7 @@ impl Transfer<'_> {
             false => Checksum::new(kind, &[]),
         };
         self.progress.add(there.bytes());
-        let file = OpenOptions::new().create(true).append(true).open(&partial);
+        let file = replacing(path).create(true).append(true).open(&partial);
         let mut file = file.map_err(failed)?;
         let write = |bytes: &[u8]| file.write_all(bytes).map_err(failed);
         if let Err(error) = self.fetch(from, head, there, write).await {

@@ -19,7 +19,7 @@ use crate::cli::client::ClientError;
 use crate::cli::client::s3::{ObjectHead, ObjectName, ObjectsPage, S3Client};
 use crate::cli::client_command::Context;
 use crate::cli::connection::ConnectionArgs;
-use crate::cli::credentials::{ShownKey, key_for};
+use crate::cli::credentials::{ShownKey, ca_for, key_for};
 use crate::cli::endpoints::BaseUrl;
 use crate::cli::error::{CliError, Outcome, note};
 use crate::cli::{limits, text};
@@ -60,7 +60,7 @@ impl S3Args {
                 })?
             }
         };
-        let key = key_for(&node, &connection.options)?;
+        let key = key_for(std::slice::from_ref(&node), &connection.options)?;
         if key
             .as_ref()
             .is_some_and(|key| AccessKeyId::parse(key.parts().0).is_none())
@@ -69,7 +69,10 @@ impl S3Args {
             return Err(CliError::Usage(wrong.to_owned()));
         }
         let key = key.unwrap_or_else(ShownKey::stranger);
-        Ok(S3Client::new(endpoint, &connection.options, key)?)
+        // Logins are saved for the node's HTTP endpoint, but apply to its S3 endpoint as well.
+        let mut options = connection.options.clone();
+        options.ca = ca_for(&node, &options).map(Into::into);
+        Ok(S3Client::new(endpoint, &options, key)?)
     }
 }
 

@@ -42,8 +42,9 @@ Examples:
 /// A counter, with the digits that the node wrote: there may be more than any type of ours holds.
 #[derive(Debug, Serialize, Deserialize)]
 struct CounterValue {
-    /// The value.
-    value: Box<RawValue>,
+    /// Absent if the access key may write the counter but not read it.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    value: Option<Box<RawValue>>,
     /// The same as text, where many readers of JSON would round the number.
     #[serde(skip_serializing_if = "Option::is_none")]
     value_text: Option<String>,
@@ -81,8 +82,8 @@ pub(crate) async fn run(command: CounterCommand, context: &mut Context) -> Resul
     };
     if context.connection.json {
         context.output.json(&value)?;
-    } else {
-        context.output.line(value.value.get())?;
+    } else if let Some(value) = value.value {
+        context.output.line(value.get())?;
     }
     Ok(Outcome::Success)
 }

@@ -11,6 +11,7 @@ use crate::cli::args::RecordArgs;
 use crate::cli::client::types::{RegisterAnswer, RegisterValue, Siblings};
 use crate::cli::client_command::Context;
 use crate::cli::error::{CliError, Outcome, note};
+use crate::cli::output::replacing;
 use crate::cli::text;
 
 /// Arguments of `get`.
@@ -109,7 +110,9 @@ pub(crate) fn write_file(path: &Path, bytes: &[u8]) -> Result<(), CliError> {
     let mut name = path.file_name().map(ToOwned::to_owned).unwrap_or_default();
     name.push(format!(".{}.part", std::process::id()));
     let partial = path.with_file_name(name);
-    let written = std::fs::File::create_new(&partial)
+    let written = replacing(path)
+        .create_new(true)
+        .open(&partial)
         .and_then(|mut file| file.write_all(bytes))
         .and_then(|()| std::fs::rename(&partial, path));
     written.map_err(|source| {

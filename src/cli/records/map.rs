@@ -83,13 +83,13 @@ struct MapChange<'a> {
     remove: &'a [SubKey],
 }
 
-/// How many fields a change touched.
+/// Numbers of changed fields. They are absent if the access key may not read the map.
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
 struct MapChanged {
     /// Fields written.
-    set: u64,
+    set: Option<u64>,
     /// Fields that were there before.
-    removed: u64,
+    removed: Option<u64>,
 }
 
 /// A page of fields.
@@ -128,10 +128,10 @@ pub(crate) async fn run(command: MapCommand, context: &mut Context) -> Result<Ou
             let changed = send(&record, &change, context).await?;
             if context.connection.json {
                 context.output.json(&changed)?;
-            } else {
+            } else if let Some(removed) = changed.removed {
                 context
                     .output
-                    .line(&format!("{} removed", text::plural(changed.removed, "field")))?;
+                    .line(&format!("{} removed", text::plural(removed, "field")))?;
             }
             Ok(Outcome::Success)
         }

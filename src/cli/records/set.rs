@@ -83,13 +83,13 @@ struct SetChange<'a> {
     remove: &'a [SubKey],
 }
 
-/// How many members a change touched.
-#[derive(Debug, Default, Clone, Copy, Serialize, Deserialize)]
+/// Numbers of changed members. They are absent if the access key may not read the set.
+#[derive(Debug, Clone, Copy, Serialize, Deserialize)]
 struct SetChanged {
     /// Members that were not there before.
-    added: u64,
+    added: Option<u64>,
     /// Members that were there before.
-    removed: u64,
+    removed: Option<u64>,
 }
 
 /// A page of members.
@@ -146,7 +146,10 @@ async fn change(args: ChangeArgs, direction: Direction, context: &mut Context) -
         direction,
         batch: Vec::new(),
         batch_bytes: 0,
-        changed: SetChanged::default(),
+        changed: SetChanged {
+            added: Some(0),
+            removed: Some(0),
+        },
     };
     let result = if matches!(args.members.as_slice(), [only] if only.as_str() == "-") {
         changer.change_from_stdin().await
@@ -161,7 +164,7 @@ async fn change(args: ChangeArgs, direction: Direction, context: &mut Context) -
     };
     if context.connection.json {
         context.output.json(&changer.changed)?;
-    } else if result.is_ok() || done > 0 {
+    } else if let Some(done) = done.filter(|done| result.is_ok() || *done > 0) {
         let verb = if direction == Direction::Add {
             "added"
         } else {
@@ -250,8 +253,9 @@ impl Changer<'_> {
             .client
             .change_record("change", Sets, self.record.name(), &change, None);
         let changed: SetChanged = changing.await?;
-        self.changed.added += changed.added;
-        self.changed.removed += changed.removed;
+        let sum = |total: Option<u64>, more: Option<u64>| Some(total? + more?);
+        self.changed.added = sum(self.changed.added, changed.added);
+        self.changed.removed = sum(self.changed.removed, changed.removed);
         Ok(())
     }
 }

@@ -96,6 +96,11 @@ impl HealthMonitor {
         self.commits.lock().ended(partition, now);
     }
 
+    /// Records that a write failed because the rows that it changes could not be read.
+    pub fn on_unreadable(&self, now: Tick) {
+        self.commits.lock().on_unreadable(now);
+    }
+
     /// What commits take, and for how long the disk has been at what the committer writes now.
     pub fn commit_delay(&self, committer: &dyn Committer, now: Tick) -> CommitDelay {
         let batch = committer.batch_under_way();

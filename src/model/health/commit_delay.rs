@@ -21,6 +21,8 @@ pub struct CommitDelay {
     pub batch_ms: u64,
     /// At how many batches the disk has [hung](Self::hangs) since it was last well for [`limits::DISK_CALM_MS`].
     pub hung_batches: u64,
+    /// Whether a write failed on unreadable rows within the last [`limits::DISK_CALM_MS`].
+    pub is_unreadable: bool,
 }
 
 impl CommitDelay {
@@ -35,7 +37,7 @@ impl CommitDelay {
     /// election would cost more than is gained.
     #[must_use]
     pub fn is_unreliable(&self) -> bool {
-        self.hangs() || self.hung_batches > 1
+        self.hangs() || self.hung_batches > 1 || self.is_unreadable
     }
 }
 
@@ -56,6 +58,8 @@ pub struct CommitDelays {
     hung: Option<(u64, Tick)>,
     /// See [`CommitDelay::hung_batches`].
     hung_batches: u64,
+    /// When a write last failed on unreadable rows.
+    unreadable_at: Option<Tick>,
     seconds: [Second; WINDOW_SECONDS as usize],
 }
 
@@ -81,6 +85,11 @@ impl CommitDelays {
         }
         second.total_ms += now.millis_since(begun);
         second.commits += 1;
+    }
+
+    /// Records that a write failed because the rows that it changes could not be read.
+    pub fn on_unreadable(&mut self, now: Tick) {
+        self.unreadable_at = Some(now);
     }
 
     /// This process itself did not run for so long until `now`: the disk is not to blame.
@@ -115,6 +124,9 @@ impl CommitDelays {
             oldest_ms: waits_ms(self.begun.values().min().copied()).max(batch_ms),
             batch_ms,
             hung_batches: 0,
+            is_unreadable: self
+                .unreadable_at
+                .is_some_and(|at| now.millis_since(at) < limits::DISK_CALM_MS),
         };
         // `<`: after so long it is trusted again.
         let is_recent = |(_, at): &(u64, Tick)| now.millis_since(*at) < limits::DISK_CALM_MS;

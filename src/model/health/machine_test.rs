@@ -291,8 +291,7 @@ fn any_inputs() -> impl Strategy<Value = HealthInputs> {
             commit: CommitDelay {
                 mean_ms: commit_ms / 10,
                 oldest_ms: commit_ms,
-                batch_ms: 0,
-                hung_batches: 0,
+                ..CommitDelay::default()
             },
             missing: None,
             filling: None,

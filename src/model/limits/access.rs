@@ -32,6 +32,9 @@ pub const POLICY_FREE_STEPS: u32 = 20_000;
 pub const POLICY_STEPS_PER_SECOND: u64 = 25_000_000;
 /// How far a tenant may run ahead of [`POLICY_STEPS_PER_SECOND`].
 pub const POLICY_BURST_MS: u64 = 1_000;
+/// Maximum sum of counter changes in one request by a caller who may not read the counters. With
+/// larger changes, a binary search for the overflow error would reveal a counter's total.
+pub const WRITE_ONLY_COUNTER_CHANGE_MAX: u64 = 1 << 48;
 /// What a key is called by people, and the namespaces that it may be limited to: each node has them in memory, and shows all of them at once.
 pub const ACCESS_KEY_NAME_BYTES_MAX: usize = 64;
 /// See [`ACCESS_KEY_NAME_BYTES_MAX`].
@@ -71,9 +74,16 @@ pub const AUDIT_RESERVE_BYTES: u64 = 1024 * 1024;
 pub const AUDIT_LINES_WAITING_MAX: usize = 8192;
 /// Lines that are written at once, and share an fsync: some hundred kilobytes.
 pub const AUDIT_BATCH_LINES_MAX: usize = 1024;
-/// Refused requests in the audit log, for want of a right key or since they come too often: whoever sends them may go on for ever, and lines are
-/// kept for a year. So they make some gigabytes of it at most.
+/// Maximum number of rejected requests that the audit log records per minute for one source.
 pub const AUDIT_REFUSALS_PER_MINUTE: u32 = 10;
+/// Maximum number of rejected requests recorded per minute for a group of sources, such as all
+/// anonymous clients. A flood that never stops writes about 25 MB per day with typical lines.
+pub const AUDIT_GROUP_REJECTIONS_PER_MINUTE: u32 = 40;
+/// Maximum length in bytes of each client-supplied text in the line of a rejected request.
+pub const AUDIT_REJECTION_TEXT_BYTES_MAX: usize = 256;
+/// Maximum length of an unverified access key ID in the audit log. Secrets are longer, so a secret
+/// that was pasted in place of the ID is never recorded.
+pub const AUDIT_CLAIMED_KEY_BYTES_MAX: usize = 24;
 /// What the admins of a tenant may change on one node at once: all of it is in the audit log. Tests make and remove thousands of buckets in an hour.
 /// With [`TENANT_CHANGE_INTERVAL_MS`] that makes a few gigabytes in the year for which lines are kept, whatever they do. Of what they read it has as
 /// many lines.

@@ -42,10 +42,11 @@ impl MultiRaft {
     /// How this node is, for the others. One whose disk has hung of late must get nothing to lead, whatever its own thresholds say.
     pub(in crate::region) fn own_health(&self) -> NodeHealth {
         let mut health = self.context.health.found();
-        if self.look_at_disk(self.now()).hung_batches > 0 && health.state != RegionState::Unhealthy {
+        let disk = self.look_at_disk(self.now());
+        if (disk.hung_batches > 0 || disk.is_unreadable) && health.state != RegionState::Unhealthy {
             health.state = RegionState::Unhealthy;
             let calm_seconds = limits::DISK_CALM_MS / 1000;
-            let reason = format!("its disk hangs, or has within the last {calm_seconds} s");
+            let reason = format!("its disk hung or could not be read within the last {calm_seconds} s");
             health.reasons.push(reason);
         }
         health

@@ -7,7 +7,7 @@
 
 use std::fs;
 use std::io::{self, Write};
-use std::os::unix::fs::OpenOptionsExt;
+use std::os::unix::fs::{DirBuilderExt as _, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
@@ -260,10 +260,14 @@ impl CertificateFolder {
                 }
             }
         }
-        fs::create_dir_all(&self.folder).map_err(|source| CertificateError::Write {
-            path: self.folder.clone(),
-            source,
-        })?;
+        fs::DirBuilder::new()
+            .recursive(true)
+            .mode(0o700)
+            .create(&self.folder)
+            .map_err(|source| CertificateError::Write {
+                path: self.folder.clone(),
+                source,
+            })?;
         write_file(key, &pair.key, 0o600, overwrite)?;
         write_file(certificate, &pair.certificate, 0o644, overwrite)
     }

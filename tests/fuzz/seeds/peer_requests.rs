@@ -353,6 +353,7 @@ fn errors() -> Vec<RegionError> {
         RegionError::QuotaUsedUp(why()),
         RegionError::KeyNeeded(why()),
         RegionError::BucketChanged,
+        RegionError::Unreadable(why()),
     ]
 }
 

@@ -156,14 +156,13 @@ fn changed(api: &Api, status: StatusCode, key: ChangedAccessKey) -> Response<Bod
 
 pub(super) async fn list(api: &Api, http: &HttpRequest<'_>) -> Result<Response<Body>, Problem> {
     let admin = &http.caller.grant;
-    let seen = headers::single(http.headers, &ATOLL_SESSION)?;
-    let seen = seen.map(|seen| headers::session(api, seen)).transpose()?;
+    let seen = headers::sessions(api, http.headers)?;
     // Operators are answered however much there is to do. Of tenants there are many, and each may have megabytes of policies.
     let admission = admin
         .tenant
         .map(|_| api.region.admit(0, http.caller.usage.as_ref()));
     let admission = admission.transpose().map_err(errors::problem)?;
-    let keys = api.region.access_keys(admin, &seen.unwrap_or_default()).await;
+    let keys = api.region.access_keys(admin, &seen).await;
     let keys = keys.into_iter();
     let now = api.settings.clock.now();
     let keys = keys.map(|key| shown(key, admin, now)).collect();

@@ -5,6 +5,7 @@ use serde_json::Value;
 
 use crate::api::headers::ATOLL_HOME_MOVED;
 use crate::api::problem::{Code, Problem};
+use crate::api::redact::internal_details;
 use crate::api::v1::data::preconditions;
 use crate::context::errors::{Committed, RegionError};
 use crate::model::request::WriteRefusal;
@@ -31,11 +32,11 @@ pub(crate) fn problem(error: RegionError) -> Problem {
                 Value::from(false)
             };
             // Disks are looked at, and stores reopened, once a second.
-            Problem::unavailable(reason)
+            Problem::unavailable(internal_details(&reason))
                 .with("committed_locally", committed)
                 .with_header(header::RETRY_AFTER, HeaderValue::from_static("1"))
         }
-        RegionError::TimedOut { reason, committed } => timed_out(reason, committed),
+        RegionError::TimedOut { reason, committed } => timed_out(internal_details(&reason), committed),
         RegionError::NotLeader { .. } | RegionError::NotHeld(_) | RegionError::BucketChanged => {
             Problem::unavailable(error.to_string())
                 .with("committed_locally", Value::from(false))
@@ -47,7 +48,7 @@ pub(crate) fn problem(error: RegionError) -> Problem {
         RegionError::NotAllowed(_) => Problem::new(Code::Forbidden, error.to_string()),
         RegionError::KeyNeeded(_) => Problem::unauthenticated(error.to_string()),
         RegionError::QuotaUsedUp(detail) => Problem::new(Code::QuotaExceeded, detail),
-        RegionError::Internal(detail) => {
+        RegionError::Internal(detail) | RegionError::Unreadable(detail) => {
             tracing::error!(detail, "a data request failed");
             Problem::internal()
         }
@@ -60,6 +61,7 @@ fn timed_out(reason: String, committed: Committed) -> Problem {
         Committed::Unknown => ("unknown".into(), Value::Null, Value::Null),
         Committed::Here { version, session } => {
             let version = version.map_or(Value::Null, |version| version.to_string().into());
+            let session = Some(session).filter(|session| !session.is_empty());
             (true.into(), version, session.into())
         }
     };

@@ -17,6 +17,7 @@ mod request;
 mod response;
 mod sets;
 pub(in crate::api) mod siblings;
+mod write_only;
 
 #[cfg(test)]
 mod batch_test;
@@ -49,6 +50,7 @@ use crate::api::http_request::HttpRequest;
 use crate::api::problem::Problem;
 use crate::api::{Api, answer};
 use crate::context::admissions::Admission;
+use write_only::WriteOnly;
 
 pub(in crate::api) use request::Make;
 pub(in crate::api) use response::{Keys, Show, keys, token_header};
@@ -87,13 +89,14 @@ pub(crate) async fn handle(
             handle(api, http).await?
         }
         _ => {
-            let (request, conditions) = request::read(api, http, body, &admission).await?;
+            let (mut request, conditions) = request::read(api, http, body, &admission).await?;
+            let write_only = WriteOnly::restrict(api, http, &mut request)?;
             let response = api.region.execute(&request, &admission).await;
             if let Some(level) = response.level {
                 // It is not known yet: a request comes here once.
                 let _ = http.level.set(level);
             }
-            response::show(api, http, &request, &conditions, response)
+            response::show(api, http, &request, &conditions, write_only, response)
         }
     };
     if http.verb.writes() {

@@ -313,6 +313,9 @@ async fn execute(
     }
     let shown = response.result.and_then(|answered| {
         let mut shown = match answered.answer {
+            Answer::Configuration(_) if !request.is_read() && !may_read(api, http, &request.namespace) => {
+                answer::json(&serde_json::Map::new())
+            }
             Answer::Configuration(configuration) => {
                 answer::json(&NamespaceSettings::new(configuration, usage))
             }
@@ -327,6 +330,12 @@ async fn execute(
     });
     let shown = shown.unwrap_or_else(|error| errors::problem(error).into_response());
     answer::of_region(api, response.region, shown)
+}
+
+/// Whether the caller's policy, if there is one, allows reading the settings of `namespace`.
+fn may_read(api: &Api, http: &HttpRequest<'_>, namespace: &Namespace) -> bool {
+    let read = || Action::Read(Query::Configuration(namespace.clone()));
+    http.context.is_none() || http.request(api, namespace.clone(), read()).is_ok()
 }
 
 /// What the caller may see of namespaces, by the names that he has for them.

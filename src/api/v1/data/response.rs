@@ -15,6 +15,7 @@ use crate::api::http_request::HttpRequest;
 use crate::api::problem::Problem;
 use crate::api::v1::data::batch::{self, OperationEffect};
 use crate::api::v1::data::preconditions::{self, ReadConditions};
+use crate::api::v1::data::write_only::WriteOnly;
 use crate::api::v1::data::{errors, siblings};
 use crate::api::{Api, answer};
 use crate::context::views::{Answer, ListedKey};
@@ -31,13 +32,17 @@ use crate::model::session::SessionToken;
 pub(crate) type Show = fn(&Read<'_>, Answer) -> Result<Response<Body>, Problem>;
 
 /// Shows what a request was answered, by whichever node.
-pub(crate) fn show(
+pub(super) fn show(
     api: &Api,
     http: &HttpRequest<'_>,
     request: &Request,
     conditions: &ReadConditions,
-    response: coordinator::Response,
+    write_only: Option<WriteOnly>,
+    mut response: coordinator::Response,
 ) -> Response<Body> {
+    if let Some(write_only) = write_only {
+        write_only.redact(&mut response);
+    }
     let coordinator::Response {
         region,
         leader,
@@ -54,12 +59,14 @@ pub(crate) fn show(
                 conditions,
                 policy: answered.policy,
             };
-            let shown = shown(http, &read, answered.answer);
+            let shown = shown(http, &read, write_only, answered.answer);
             let problem = |problem| preconditions::explained(problem, http.headers).into_response();
             let mut response = shown.unwrap_or_else(problem);
             let status = response.status();
             let headers = response.headers_mut();
-            headers.insert(&ATOLL_SESSION, token_header(api, &answered.session));
+            if !write_only.is_some_and(WriteOnly::hides_session) {
+                headers.insert(&ATOLL_SESSION, token_header(api, &answered.session));
+            }
             if let Some(ms) = answered.staleness_ms {
                 headers.insert(&ATOLL_STALENESS_MS, HeaderValue::from(ms));
             }
@@ -80,11 +87,16 @@ pub(crate) fn show(
     answer::of_region(api, region, response)
 }
 
-fn shown(http: &HttpRequest<'_>, read: &Read<'_>, answer: Answer) -> Result<Response<Body>, Problem> {
+fn shown(
+    http: &HttpRequest<'_>,
+    read: &Read<'_>,
+    write_only: Option<WriteOnly>,
+    answer: Answer,
+) -> Result<Response<Body>, Problem> {
     match (http.endpoint.handler, &read.request.action, answer) {
         (Handler::Read(_, show), _, answer) => show(read, answer),
         (_, Action::Write(transaction), Answer::Written(result)) => {
-            written(http, transaction, result, read.policy)
+            written(http, transaction, result, read.policy, write_only)
         }
         _ => Err(errors::mismatched()),
     }
@@ -101,12 +113,16 @@ fn written(
     transaction: &Transaction,
     result: WriteResult,
     policy: ConflictPolicy,
+    write_only: Option<WriteOnly>,
 ) -> Result<Response<Body>, Problem> {
     let is_batch = matches!(http.endpoint.handler, Handler::Batch);
     let version = result.version();
     let WriteResult { outcome, is_repeat } = result;
     let answers = outcome.map_err(|refused| {
-        let mut problem = errors::refused(&refused.refusal);
+        let mut problem = match write_only {
+            Some(write_only) => write_only.rejection(&refused.refusal),
+            None => errors::refused(&refused.refusal),
+        };
         if is_batch {
             problem = problem.of_operation(refused.position);
         }

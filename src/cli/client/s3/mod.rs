@@ -12,15 +12,13 @@ use std::sync::atomic::AtomicU64;
 use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
-use hyper::header::{
-    AUTHORIZATION, CONTENT_TYPE, ETAG, HOST, HeaderMap, HeaderName, IF_MATCH, IF_NONE_MATCH, RANGE,
-};
+use hyper::header::{CONTENT_TYPE, ETAG, HOST, HeaderMap, HeaderName, IF_MATCH, IF_NONE_MATCH, RANGE};
 use hyper::{Method, StatusCode};
 use serde::de::DeserializeOwned;
 
 use super::{Answer, Client, ClientError, Problem, Request, RequestPath, What, insert_header, retry_after};
 use crate::cli::connection::RequestOptions;
-use crate::cli::credentials::ShownKey;
+use crate::cli::credentials::{self, ShownKey};
 use crate::cli::endpoints::BaseUrl;
 use crate::cli::limits;
 use crate::model::ids::RegionId;
@@ -101,9 +99,10 @@ pub(crate) struct S3Client {
 
 impl S3Client {
     pub(crate) fn new(base: BaseUrl, options: &RequestOptions, key: ShownKey) -> Result<Self, ClientError> {
-        let mut client = Client::with_timeout(base, options, limits::OBJECT_TIMEOUT)?;
-        // Signatures say who asks.
-        client.headers.remove(AUTHORIZATION);
+        if key != ShownKey::stranger() {
+            credentials::warn_if_plaintext(&base);
+        }
+        let client = Client::without_key(base, options, limits::OBJECT_TIMEOUT)?;
         Ok(Self { client, key })
     }
 

@@ -13,7 +13,6 @@ mod tally;
 mod workload;
 
 use std::net::ToSocketAddrs as _;
-use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
@@ -21,12 +20,12 @@ use std::time::Duration;
 use clap::{Args, Subcommand};
 
 use crate::cli::client_command::Context;
+use crate::cli::connection::RequestOptions;
 use crate::cli::endpoints::BaseUrl;
 use crate::cli::error::{CliError, Outcome, note};
 use crate::cli::{credentials, limits, text};
 use crate::model::ids::Namespace;
 use crate::model::limits::VALUE_BYTES_MAX;
-use crate::ports::error_chain;
 use driver::{Driver, Plan};
 use keys::Distribution;
 use stream::Target;
@@ -141,7 +140,7 @@ pub(crate) async fn run(mut args: BenchArgs, context: &mut Context) -> Result<Ou
         keys: args.keys,
         distribution: args.distribution,
         consistency: context.connection.options.consistency,
-        key: credentials::key_for(&context.connection.nodes()[0], &context.connection.options)?,
+        key: credentials::key_to_send(&context.connection.nodes(), &context.connection.options)?,
         seed: args.seed,
     };
     let answered = Arc::new(AtomicU64::new(0));
@@ -184,7 +183,7 @@ async fn lag(
     })?;
     let mut headers = Vec::new();
     for node in context.connection.nodes() {
-        let key = credentials::key_for(&node, &context.connection.options)?;
+        let key = credentials::key_to_send(&[node], &context.connection.options)?;
         headers.push(common_headers(key.as_ref()));
     }
     let measuring = move || lag::measure(&ends, &headers, &namespace, samples, pause);
@@ -202,22 +201,23 @@ fn panicked(error: tokio::task::JoinError) -> CliError {
 }
 
 fn targets(context: &Context) -> Result<Vec<Target>, CliError> {
-    let authorities = context.connection.options.authorities();
     let nodes = context.connection.nodes();
-    nodes.iter().map(|url| target(url, authorities)).collect()
+    nodes
+        .iter()
+        .map(|url| target(url, &context.connection.options))
+        .collect()
 }
 
-fn target(url: &BaseUrl, authorities: Option<&Path>) -> Result<Target, CliError> {
+fn target(url: &BaseUrl, options: &RequestOptions) -> Result<Target, CliError> {
     let found = url.address().to_string().to_socket_addrs();
     let found = found.map_err(|source| CliError::Io {
         action: format!("find the address of {url}"),
         source,
     })?;
     let first = found.into_iter().next();
-    let tls = url.tls(authorities);
     Ok(Target {
         address: first.ok_or_else(|| CliError::Usage(format!("{url} has no address")))?,
-        tls: tls.map_err(|error| CliError::Input(error_chain(&error)))?,
+        tls: credentials::tls_for(url, options)?,
     })
 }
 

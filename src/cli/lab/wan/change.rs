@@ -30,7 +30,8 @@ impl WanCommand {
 
 impl ControlArgs {
     fn client(&self, connection: &ConnectionArgs) -> Result<Client, ClientError> {
-        Client::new(self.control.clone(), &connection.options)
+        let timeout = std::time::Duration::from_millis(connection.options.timeout_ms);
+        Client::without_key(self.control.clone(), &connection.options, timeout)
     }
 
     /// The advice of the client is about nodes.

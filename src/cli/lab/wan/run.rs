@@ -18,12 +18,10 @@ use crate::node::init_telemetry;
 impl RelayArgs {
     /// Runs until a signal.
     pub(super) fn run(self, as_json: bool) -> ExitCode {
-        let _logs = init_telemetry(false);
-        node::run(self.relay(as_json))
+        node::run(|| init_telemetry(false), |signals| self.relay(signals, as_json))
     }
 
-    async fn relay(self, as_json: bool) -> Result<(), Box<dyn Error>> {
-        let mut signals = Signals::new()?;
+    async fn relay(self, mut signals: Signals, as_json: bool) -> Result<(), Box<dyn Error>> {
         let config = ClusterConfig::load(&self.config)?;
         let relay = Relay::start(&config, &self.options).await?;
         let text = if as_json {
@@ -34,7 +32,7 @@ impl RelayArgs {
         };
         // Whoever has closed the output may still want the relay.
         let _ = writeln!(std::io::stdout(), "{text}");
-        signals.next().await;
+        signals.end_of_foreground().await;
         Ok(())
     }
 }

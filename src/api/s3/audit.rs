@@ -1,0 +1,141 @@
+//! Records S3 requests in the audit log. The decision is made from the final response, so it covers
+//! requests that are rejected at any stage, including inside the signature library.
+
+use std::net::IpAddr;
+
+use axum::http::{StatusCode, header};
+
+use crate::api::audit::Audited;
+use crate::api::endpoints::Verb;
+use crate::api::s3::access::Question;
+use crate::api::s3::call::Call;
+use crate::api::s3::headers::header_text;
+use crate::api::s3::permissions::permission;
+use crate::api::s3::{bucket_in_host, guard, sts};
+use crate::auth::audit::Call as AuditedCall;
+use crate::model::access::{Principal, Role};
+
+/// The audit state of one S3 request.
+#[derive(Default)]
+pub(super) struct Trail {
+    /// The line to complete when the response is ready.
+    pub(super) audited: Option<Box<Audited>>,
+    /// The operation and its caller, known once the signature has been verified.
+    pub(super) identified: Option<(Question, Principal)>,
+    /// The access key ID whose secret was looked up to verify the signature.
+    pub(super) claimed_key: Option<String>,
+    /// Whether any authorization check denied access.
+    pub(super) has_denial: bool,
+}
+
+impl Call {
+    /// Starts the line for an authenticated request. Returns `None` if the request is not logged.
+    pub(super) fn audited(
+        &self,
+        question: &Question,
+        principal: Principal,
+        is_denied: bool,
+    ) -> Option<Box<Audited>> {
+        let operation = question.operation.as_str();
+        let writes = Verb::of(&self.head.method).is_none_or(Verb::writes);
+        let needed = (permission(operation, false).role(), writes);
+        let describe = || {
+            let names = question.bucket.iter().chain(&question.key);
+            let names = names.map(|name| name.replace('%', "%25").replace('/', "%2F"));
+            AuditedCall {
+                resource: names.collect::<Vec<_>>().join("/"),
+                ..self.audited_call(format!("s3.{operation}"))
+            }
+        };
+        let from = (&self.head.headers, self.address());
+        match is_denied || operation == "PutObjectAcl" {
+            true => Audited::security_event(&self.api, from, principal, needed, describe),
+            false => Audited::new(&self.api, from, principal, needed, describe),
+        }
+    }
+
+    /// Logs the outcome of the request. `code` is the S3 error code of the response.
+    pub(super) async fn end_audit(&self, status: StatusCode, mut code: Option<String>) {
+        let trail = std::mem::take(&mut *self.trail.lock());
+        // A multi-object delete reports denied keys in a successful response.
+        let is_bulk = |(question, _): &(Question, _)| question.operation == "DeleteObjects";
+        if trail.has_denial && trail.identified.as_ref().is_some_and(is_bulk) {
+            code.get_or_insert_with(|| "AccessDenied".to_owned());
+        }
+        let is_denied = match code.as_deref() {
+            Some("AccessDenied") => true,
+            Some("QuotaExceeded") => false,
+            _ => status == StatusCode::FORBIDDEN,
+        };
+        let audited = trail.audited.or_else(|| match trail.identified {
+            Some((question, principal)) if is_denied => self.audited(&question, principal, true),
+            None if status.is_client_error() => {
+                let claimed = trail.claimed_key.or_else(|| self.key_in_head());
+                let has_credentials =
+                    claimed.is_some() || self.head.headers.contains_key(header::AUTHORIZATION);
+                (is_denied || has_credentials).then(|| self.unauthenticated(claimed))?
+            }
+            _ => None,
+        });
+        if let Some(mut audited) = audited {
+            audited.set_error(code);
+            Box::pin(audited.end(&self.api, status, None)).await;
+        }
+    }
+
+    /// Starts the line for a request that was rejected before its operation was determined.
+    fn unauthenticated(&self, claimed_key: Option<String>) -> Option<Box<Audited>> {
+        let describe = || {
+            let host = header_text(&self.head.headers, header::HOST);
+            let bucket = host.zip(self.api.settings.s3_domain.as_deref());
+            let bucket = bucket.and_then(|(host, domain)| bucket_in_host(host, domain));
+            let path = format!("{}{}", bucket.unwrap_or_default(), self.head.uri.path());
+            let action = if sts::is_asked(self) {
+                "sts.AssumeRole"
+            } else {
+                "s3.Authenticate"
+            };
+            AuditedCall {
+                resource: path.trim_start_matches('/').to_owned(),
+                parameters: [("method".to_owned(), self.head.method.to_string())].into(),
+                ..self.audited_call(action.to_owned())
+            }
+        };
+        let (from, needed) = ((&self.head.headers, self.address()), (Role::Reader, false));
+        let mut audited = Audited::security_event(&self.api, from, Principal::Stranger, needed, describe)?;
+        if let Some(id) = claimed_key {
+            audited.set_claimed_key(&self.api, &id);
+        }
+        Some(audited)
+    }
+
+    /// Returns the access key ID of a version 2 or version 4 signature in the headers or the query.
+    fn key_in_head(&self) -> Option<String> {
+        let in_header = header_text(&self.head.headers, header::AUTHORIZATION).and_then(|value| {
+            let version_4 = value.split_once("Credential=").map(|(_, rest)| rest);
+            version_4.or_else(|| value.strip_prefix("AWS "))
+        });
+        let mut names = ["X-Amz-Credential", "AWSAccessKeyId"].into_iter();
+        let in_query = names.find_map(|name| guard::parameter(&self.head, name));
+        let id = in_header.or(in_query.as_deref())?.split(['/', ':']).next()?;
+        Some(id.to_owned())
+    }
+
+    fn address(&self) -> Option<IpAddr> {
+        self.head.extensions.get::<IpAddr>().copied()
+    }
+}
+
+impl Drop for Call {
+    /// Logs a client that disconnected while its access key was being looked up.
+    fn drop(&mut self) {
+        let trail = std::mem::take(self.trail.get_mut());
+        if trail.claimed_key.is_some()
+            && trail.identified.is_none()
+            && trail.audited.is_none()
+            && let Some(audited) = self.unauthenticated(trail.claimed_key)
+        {
+            audited.disconnected(&self.api);
+        }
+    }
+}

@@ -1,0 +1,117 @@
+//! Rate limits for audit events that clients can cause at will, such as failed authentication.
+//!
+//! A single limit would let one noisy client suppress the events of all other clients. Each source
+//! therefore has its own limit, and sources share a second limit only with sources of the same kind
+//! and tenant (decision 0056).
+
+use std::collections::BTreeMap;
+use std::net::{IpAddr, Ipv6Addr};
+
+use crate::model::access::AccessKeyId;
+use crate::model::hlc::WallTime;
+use crate::model::ids::Tenant;
+use crate::model::limits;
+
+const WINDOW_MS: u64 = 60_000;
+
+/// The client that an event is counted against.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Client {
+    /// A client that named no existing access key, identified by its address.
+    Anonymous(Option<IpAddr>),
+    /// A client that named an existing access key but failed to authenticate.
+    Claiming(AccessKeyId, Option<Tenant>),
+    /// An authenticated client. Logins made from `auth.key` have no access key.
+    Authenticated(Option<AccessKeyId>, Option<Tenant>),
+}
+
+/// Identifies the events that share the per-source limit.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Source {
+    pub client: Client,
+    /// Whether the request requires the admin role.
+    pub is_administrative: bool,
+    /// HTTP status of the response.
+    pub status: u16,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Group {
+    Anonymous,
+    Claiming(Option<Tenant>),
+    Authenticated(Option<Tenant>),
+}
+
+/// Counts the events logged in the current minute. Only logged events take up memory.
+#[derive(Debug, Default)]
+pub(super) struct Throttle {
+    window_start: WallTime,
+    groups: BTreeMap<Group, BTreeMap<Source, u32>>,
+}
+
+impl Throttle {
+    /// Returns whether an event may be logged, and counts the event if so.
+    pub(super) fn admit(&mut self, now: WallTime, mut source: Source) -> bool {
+        // The clock can also be set back.
+        if now.as_millis().abs_diff(self.window_start.as_millis()) >= WINDOW_MS {
+            self.window_start = now;
+            self.groups.clear();
+        }
+        let group = match &mut source.client {
+            Client::Anonymous(address) => {
+                *address = address.map(network);
+                Group::Anonymous
+            }
+            Client::Claiming(_, tenant) => Group::Claiming(*tenant),
+            Client::Authenticated(_, tenant) => Group::Authenticated(*tenant),
+        };
+        let sources = self.groups.entry(group).or_default();
+        let in_group: u32 = sources.values().sum();
+        let is_admitted = match sources.get(&source) {
+            None => in_group < limits::AUDIT_GROUP_REJECTIONS_PER_MINUTE,
+            // Half of the group's limit is reserved for the first event of each source.
+            Some(logged) => {
+                *logged < limits::AUDIT_REFUSALS_PER_MINUTE
+                    && in_group < limits::AUDIT_GROUP_REJECTIONS_PER_MINUTE / 2
+            }
+        };
+        if is_admitted {
+            *sources.entry(source).or_default() += 1;
+        }
+        is_admitted
+    }
+}
+
+/// Reduces an IPv6 address to its /64 prefix, which a single host usually controls.
+fn network(address: IpAddr) -> IpAddr {
+    match address.to_canonical() {
+        IpAddr::V6(address) => Ipv6Addr::from_bits(address.to_bits() >> 64 << 64).into(),
+        address => address,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::net::Ipv4Addr;
+
+    use super::*;
+
+    #[test]
+    fn a_distributed_flood_is_bounded_and_does_not_suppress_other_groups() {
+        let mut throttle = Throttle::default();
+        let mut admit = |client| {
+            let source = Source {
+                client,
+                is_administrative: false,
+                status: 403,
+            };
+            throttle.admit(WallTime::default(), source)
+        };
+        let addresses = (0..10_000).map(|number| Ipv4Addr::from_bits(number / 100).into());
+        let logged = addresses.filter(|address| admit(Client::Anonymous(Some(*address))));
+        assert_eq!(logged.count(), limits::AUDIT_GROUP_REJECTIONS_PER_MINUTE as usize);
+        let key = AccessKeyId::parse("0123456789abcdef0123").unwrap();
+        assert!(admit(Client::Claiming(key, None)));
+        assert!(admit(Client::Authenticated(Some(key), None)));
+    }
+}

@@ -1,0 +1,192 @@
+//! Serves a read from another replica when the local replica is unreadable or has stopped.
+//!
+//! Other nodes of the region are tried first, and enforce the consistency level themselves. If none
+//! of them can serve the read, the data comes from another region (decision 0056).
+
+use std::time::Duration;
+
+use futures_util::future::BoxFuture;
+use tokio::time::{sleep, timeout_at};
+
+use crate::context::errors::RegionError;
+use crate::context::pools::Queue;
+use crate::coordinator::consistency::{Entered, Guard};
+use crate::coordinator::forward::Way;
+use crate::coordinator::peers::is_of_clients;
+use crate::coordinator::{Execution, Response};
+use crate::model::partition_set::{PartitionScope, PartitionSet};
+use crate::model::request::Request;
+use crate::model::session::Consistency;
+use crate::region::asking::{Asked, AskedInVain};
+
+/// Interval at which a waiting read checks whether the local replica has stopped.
+const STOPPED_POLL_INTERVAL: Duration = Duration::from_millis(100);
+
+impl<'a> Execution<'a> {
+    /// Like [`Guard::enter`], but a read does not wait for a replica that has stopped. It fails
+    /// with [`RegionError::NotHeld`] instead, so that another node is used.
+    pub(super) async fn enter(&'a self) -> Result<Entered<'a>, RegionError> {
+        let stopped = async {
+            if !self.request.is_read() || self.region.context().groups.is_alone() {
+                return std::future::pending().await;
+            }
+            Box::pin(self.wait_for_stopped_replicas()).await
+        };
+        tokio::select! {
+            biased;
+            entered = Guard::enter(self) => entered,
+            stopped = stopped => Err(RegionError::NotHeld(stopped)),
+        }
+    }
+
+    /// Returns the partitions of the request whose local replica has stopped.
+    pub(super) fn stopped_replicas(&self) -> PartitionSet {
+        let table = &self.region.context().partitions;
+        let partitions = self.region.partitions_of(self.scope);
+        partitions
+            .filter(|id| table.read(*id, |view| view.stopped.is_some()))
+            .collect()
+    }
+
+    /// Waits until a local replica that the request needs has stopped.
+    pub(super) async fn wait_for_stopped_replicas(&self) -> Box<PartitionSet> {
+        loop {
+            let stopped = self.stopped_replicas();
+            if !stopped.is_empty() {
+                return Box::new(stopped);
+            }
+            sleep(STOPPED_POLL_INTERVAL).await;
+        }
+    }
+
+    /// Whether a read should try other nodes first. A stopped replica falls further and further
+    /// behind, so even `eventual` reads use it only as a last resort.
+    pub(super) fn prefers_other_nodes(&self) -> bool {
+        !self.region.context().groups.is_alone()
+            && self.request.is_read()
+            && self.request.is_of_records()
+            && self.request.origin.node.is_none()
+            && !self.stopped_replicas().is_empty()
+    }
+
+    /// Whether `response` is a failed read that this node should retry on other replicas. A request
+    /// that another node of the region forwarded is retried by that node.
+    pub(super) fn needs_failover(&self, response: &Response) -> bool {
+        is_replica_failure(response)
+            && self.request.is_read()
+            && self.request.origin.node.is_none()
+            && response.region == self.region.region()
+    }
+
+    /// Retries a read on other replicas. Returns `failed` if no replica can serve the read.
+    pub(super) fn fail_over(&self, failed: Response) -> BoxFuture<'_, Response> {
+        Box::pin(async move {
+            let mut served = self.read_from_other_nodes().await;
+            if served.is_none() && matches!(failed.result, Err(RegionError::Unreadable(_))) {
+                served = self
+                    .read_from_other_regions()
+                    .await
+                    .inspect(|_| self.count_failover());
+            }
+            let Some(response) = served else {
+                return failed;
+            };
+            if let Err(RegionError::Unreadable(error)) = &failed.result {
+                tracing::error!(error, "a replica could not be read, so another replica was used");
+            }
+            response
+        })
+    }
+
+    /// Lets other nodes of the region serve a read. Returns `None` if none of them can.
+    pub(super) fn read_from_other_nodes(&self) -> BoxFuture<'_, Option<Response>> {
+        Box::pin(async move { self.query_nodes().await.inspect(|_| self.count_failover()) })
+    }
+
+    fn count_failover(&self) {
+        self.region.context().read_failovers.note();
+    }
+
+    async fn query_nodes(&self) -> Option<Response> {
+        let groups = self.groups().ok()?;
+        let PartitionScope::Partition(partition) = self.scope else {
+            let gathered = self.gather().await.ok();
+            return gathered.filter(|response| !is_replica_failure(response));
+        };
+        let _permit = self.acquire(Queue::ForwardedRequests, 1).await.ok()?;
+        let mut tried = AskedInVain::new();
+        while !self.remaining().is_zero() {
+            let node = *groups.left_to_ask(partition, &tried).first()?;
+            let response = self.ask_node(groups, node, Asked::AsHolder, None).await.ok();
+            let is_usable = |response: &Response| {
+                !is_replica_failure(response)
+                    && !matches!(response.result, Err(RegionError::NotLeader { .. }))
+            };
+            if let Some(response) = response.filter(is_usable) {
+                return Some(response);
+            }
+            tried.insert((node, partition));
+        }
+        None
+    }
+
+    async fn read_from_other_regions(&self) -> Option<Response> {
+        let request = self.request;
+        // Multipart uploads belong to one region, and requests cross between regions only once.
+        let is_pinned = request.region.is_some() || request.origin.region.is_some();
+        if is_pinned || !request.is_of_records() || !is_of_clients(request) {
+            return None;
+        }
+        let mut remote = Request {
+            consistency: Some(Consistency::Eventual),
+            may_answer_elsewhere: false,
+            ..self.onward()
+        };
+        if self.level == Some(Consistency::Eventual) {
+            return self.query_regions(remote).await;
+        }
+        // The other region must have everything that this region has when the read starts, and this
+        // region must have everything in the result before it responds. The result is then no older
+        // than an earlier local read, and no newer than a later one.
+        let Entered::Here(guard) = self.enter().await.ok()? else {
+            return None;
+        };
+        remote.session.merge(&self.region.seen(self.scope, false).ok()?);
+        let answered = self.query_regions(remote).await?.result.ok()?;
+        let caught_up = self
+            .region
+            .wait_for_session(self.scope, &answered.session, Some(self.admission));
+        timeout_at(self.deadline, caught_up).await.ok()?;
+        let answered = guard.finish(Ok(answered.answer)).await.ok()??;
+        Some(self.response(Ok(answered)))
+    }
+
+    /// Sends `request` to the reachable regions, nearest first, until one of them serves it.
+    async fn query_regions(&self, mut request: Request) -> Option<Response> {
+        let context = self.region.context();
+        let reachable = context.peers.iter().filter_map(|peer| {
+            let round_trip = context.connections(&peer.region()).first()?.round_trip();
+            Some((round_trip, peer.region()))
+        });
+        let mut regions: Vec<_> = reachable.collect();
+        regions.sort();
+        let _permit = self.acquire(Queue::ForwardedRequests, 1).await.ok()?;
+        for (tried, (_, region)) in regions.iter().enumerate() {
+            // A lagging region must not use up the time of the remaining regions.
+            request.timeout = self.remaining() / u32::try_from(regions.len() - tried).ok()?;
+            let way = Way::new(*region, "a region with another replica");
+            let response = self.region.execute_in(&way, &request, request.timeout).await;
+            if let Some(response) = response.ok().filter(|response| response.result.is_ok()) {
+                return Some(response);
+            }
+        }
+        None
+    }
+}
+
+fn is_replica_failure(response: &Response) -> bool {
+    matches!(
+        response.result,
+        Err(RegionError::Unreadable(_) | RegionError::NotHeld(_))
+    )
+}

@@ -417,7 +417,7 @@ impl Execution<'_> {
                     is_news = false;
                 }
                 NotHome::TakingOver { .. } | NotHome::Recovering(_) if !self.remaining().is_zero() => {
-                    sleep(POLL).await
+                    sleep(POLL).await;
                 }
                 NotHome::TakingOver { .. } | NotHome::Recovering(_) => {
                     return Err(RegionError::unavailable(error.to_string()));

@@ -332,6 +332,8 @@ fn make_context(
     let breaches = Arc::new(Breaches::default());
     let tracer = Tracer::new(ports.tracing, (identity.region, identity.node), traced, entropy);
     let (rows, committer) = (Arc::clone(&ports.store), Arc::clone(&ports.committer));
+    // A multi-node region takes its incarnation from the Raft term instead (decision 0046).
+    let is_confirmed = joined.membership.is_some() || peers.is_empty() || ports.is_named;
     Ok(NodeContext {
         identity: NodeIdentity {
             cluster: cluster.cluster,
@@ -340,11 +342,7 @@ fn make_context(
             partitions: cluster.partitions,
             incarnation: joined.replica.incarnation,
         },
-        // A multi-node region takes its incarnation from the Raft term instead (decision 0046).
-        name: OwnName::new(
-            joined.replica,
-            joined.membership.is_some() || peers.is_empty() || ports.is_named,
-        ),
+        name: OwnName::new(joined.replica, is_confirmed),
         hybrid_clock: HybridClock::default(),
         namespaces: NamespaceCatalog::load(ports.store.as_ref())?,
         access: AccessCatalog::load(ports.store.as_ref(), ports.access, begun, Arc::clone(&breaches))?,

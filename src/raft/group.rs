@@ -26,7 +26,7 @@ use crate::ports::entropy::Entropy;
 use crate::ports::store::{Committer, Store};
 use crate::storage::partition::read_drop;
 use crate::wire::group::{Appended, CommittedUpto, GroupAnswer, GroupRequest, Proposal};
-use crate::wire::raft::StoredApplied;
+use crate::wire::raft::{StoredApplied, StoredEntry, StoredLogId, StoredVote};
 use crate::wire::snapshot::SnapshotId;
 
 /// Openraft has a task in each group that wakes up about as often as it would send heartbeats, also where it sends none. It also bounds by
@@ -169,12 +169,9 @@ impl Group {
             });
         }
         let vote = log.read_vote().await.map_err(|error| failed(&error))?;
-        let has_led = |vote: &Vote| vote.committed && vote.leader_id.node_id == parts.own.into();
+        let has_led = vote.filter(|vote| vote.committed && vote.leader_id.node_id == parts.own.into());
         // Openraft would resume the leadership, and reuse log IDs if the disk was rolled back.
-        if let Some(vote) = vote
-            .filter(has_led)
-            .filter(|_| !parts.policy.is_recovered(partition))
-        {
+        if let Some(vote) = has_led.filter(|_| !parts.policy.is_recovered(partition)) {
             let candidacy = Vote::new(vote.leader_id.term, vote.leader_id.node_id);
             log.save_vote(&candidacy).await.map_err(|error| failed(&error))?;
         }
@@ -387,27 +384,7 @@ impl Group {
                 previous,
                 entries,
                 committed,
-            } => {
-                let ids = previous.into_iter().chain(entries.iter().map(|entry| entry.id));
-                self.check_leader(vote, ids, None).await?;
-                let vote = Vote::from(vote);
-                if let Some(epoch) = epoch_of(&vote) {
-                    self.policy.saw(self.partition, epoch);
-                }
-                let answer = self.raft.append_entries(AppendEntriesRequest {
-                    vote,
-                    prev_log_id: previous.map(LogId::from),
-                    entries: entries.into_iter().map(Into::into).collect(),
-                    leader_commit: committed.map(LogId::from),
-                });
-                let appended = match answer.await.map_err(|error| NoAnswer(error.to_string()))? {
-                    AppendEntriesResponse::Success => Appended::All,
-                    AppendEntriesResponse::PartialSuccess(id) => Appended::Upto(id.map(Into::into)),
-                    AppendEntriesResponse::Conflict => Appended::Conflict,
-                    AppendEntriesResponse::HigherVote(vote) => Appended::HigherVote(vote.into()),
-                };
-                Ok(GroupAnswer::Appended(appended))
-            }
+            } => self.append(vote, previous, entries, committed).await,
             GroupRequest::Vote { vote, last } => {
                 let rpc = VoteRequest::new(Vote::from(vote), last.map(LogId::from));
                 let group = self.clone();
@@ -447,6 +424,35 @@ impl Group {
             | GroupRequest::Salvage { .. }
             | GroupRequest::Committed(_) => Err(NoAnswer("this is not for openraft".to_owned())),
         }
+    }
+
+    /// Handles an AppendEntries request from the leader with `vote`.
+    async fn append(
+        &self,
+        vote: StoredVote,
+        previous: Option<StoredLogId>,
+        entries: Vec<StoredEntry>,
+        committed: Option<StoredLogId>,
+    ) -> Result<GroupAnswer, NoAnswer> {
+        let ids = previous.into_iter().chain(entries.iter().map(|entry| entry.id));
+        self.check_leader(vote, ids, None).await?;
+        let vote = Vote::from(vote);
+        if let Some(epoch) = epoch_of(&vote) {
+            self.policy.saw(self.partition, epoch);
+        }
+        let answer = self.raft.append_entries(AppendEntriesRequest {
+            vote,
+            prev_log_id: previous.map(LogId::from),
+            entries: entries.into_iter().map(Into::into).collect(),
+            leader_commit: committed.map(LogId::from),
+        });
+        let appended = match answer.await.map_err(|error| NoAnswer(error.to_string()))? {
+            AppendEntriesResponse::Success => Appended::All,
+            AppendEntriesResponse::PartialSuccess(id) => Appended::Upto(id.map(Into::into)),
+            AppendEntriesResponse::Conflict => Appended::Conflict,
+            AppendEntriesResponse::HigherVote(vote) => Appended::HigherVote(vote.into()),
+        };
+        Ok(GroupAnswer::Appended(appended))
     }
 
     /// Puts a snapshot that is staged into the place of what this member has.

@@ -5,9 +5,10 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use s3s::dto::{
-    Bucket as ListedBucket, BucketVersioningStatus, CreateBucketInput, CreateBucketOutput,
-    DeleteBucketOutput, GetBucketLocationOutput, GetBucketVersioningOutput, HeadBucketOutput,
-    ListBucketsInput, ListBucketsOutput, Owner, PutBucketVersioningInput, PutBucketVersioningOutput,
+    Bucket as ListedBucket, BucketVersioningStatus, CreateBucketConfiguration, CreateBucketInput,
+    CreateBucketOutput, DeleteBucketOutput, GetBucketLocationOutput, GetBucketVersioningOutput,
+    HeadBucketOutput, ListBucketsInput, ListBucketsOutput, Owner, PutBucketVersioningInput,
+    PutBucketVersioningOutput,
 };
 use s3s::{S3Error, S3ErrorCode, S3Response, S3Result};
 
@@ -88,17 +89,9 @@ impl Call {
     }
 }
 
-pub(super) async fn create(
-    call: &Call,
-    input: CreateBucketInput,
-) -> S3Result<S3Response<CreateBucketOutput>> {
-    let (region, caller) = (&call.api.region, &call.asked().caller);
-    let name = Namespace::bucket(caller.grant.tenant, &input.bucket).map_err(|wrong| of_name(&wrong))?;
-    if call.meant(name.clone(), &input.bucket) != name {
-        return Err(taken());
-    }
-    let location = input.create_bucket_configuration;
-    let location = location.and_then(|configuration| configuration.location_constraint);
+/// Returns the validated location constraint of a CreateBucket request, if it has one.
+fn location_constraint(configuration: Option<CreateBucketConfiguration>) -> Result<Option<String>, S3Error> {
+    let location = configuration.and_then(|configuration| configuration.location_constraint);
     let location = location.map(|location| location.as_str().to_owned());
     let location = location.filter(|location| !location.is_empty());
     // HeadBucket returns the location in a header.
@@ -110,6 +103,19 @@ pub(super) async fn create(
         );
         return Err(error(S3ErrorCode::InvalidLocationConstraint, detail));
     }
+    Ok(location)
+}
+
+pub(super) async fn create(
+    call: &Call,
+    input: CreateBucketInput,
+) -> S3Result<S3Response<CreateBucketOutput>> {
+    let (region, caller) = (&call.api.region, &call.asked().caller);
+    let name = Namespace::bucket(caller.grant.tenant, &input.bucket).map_err(|wrong| of_name(&wrong))?;
+    if call.meant(name.clone(), &input.bucket) != name {
+        return Err(taken());
+    }
+    let location = location_constraint(input.create_bucket_configuration)?;
     let named = location
         .as_ref()
         .and_then(|location| location.parse::<RegionId>().ok());

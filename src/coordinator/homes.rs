@@ -189,7 +189,7 @@ impl LocalRegion {
     /// name write the same record, so only one of them commits.
     async fn claim_global_name(&self, bucket: &Namespace) -> Result<WriteRequest, RegionError> {
         let record = namespace::name_claim_of(bucket);
-        let [tag] = self.system_tags(std::slice::from_ref(&record)).await?;
+        let [tag] = self.system_tags(std::array::from_ref(&record)).await?;
         if self
             .context()
             .namespaces

@@ -63,6 +63,8 @@ mod objects_test;
 #[cfg(test)]
 mod policy_context_test;
 #[cfg(test)]
+mod pools_test;
+#[cfg(test)]
 mod quota_test;
 #[cfg(test)]
 mod sharing_test;
@@ -127,12 +129,12 @@ pub(super) async fn answer(api: Arc<Api>, request: Request) -> Result<Response<B
     let span = tracing::info_span!("request", request_id = %call.id, trace_id);
     let responding = AssertUnwindSafe(Box::pin(respond(&call))).catch_unwind();
     let answered = responding.instrument(span.clone()).await;
-    let mut response = answered.unwrap_or_else(|panic| {
+    let response = answered.unwrap_or_else(|panic| {
         let panic = dispatch::panic_text(&*panic);
         span.in_scope(|| tracing::error!(panic, "a request over S3 has panicked"));
         errors::response(errors::internal())
     });
-    let code = corrections::correct(&call, &mut response).await;
+    let (mut response, code) = correct_and_count(&call, response).await;
     // Log first, because `finish` waits for the client, which may disconnect instead.
     call.end_audit(response.status(), code).await;
     finish(&call, &mut response).await;
@@ -185,13 +187,19 @@ async fn prepare(call: &Call) -> S3Result<()> {
     }
 }
 
-/// Counts a large response to a read, such as a listing, against the client's share.
-async fn counted(call: &Call, response: Response<Body>) -> Response<Body> {
+/// Returns the corrected response and its S3 error code. A large response to a read is counted
+/// against the client's share afterward, because a correction can replace the body.
+async fn correct_and_count(call: &Call, mut response: Response<Body>) -> (Response<Body>, Option<String>) {
+    let code = corrections::correct(call, &mut response).await;
     let Some(asked) = call.asked.get().filter(|_| call.head.method == Method::GET) else {
-        return response;
+        return (response, code);
     };
-    let counted = crate::api::answer::counted(response, &asked.admission).await;
-    counted.unwrap_or_else(|problem| errors::response(errors::of_problem(&problem)))
+    let mut rejection = match crate::api::answer::counted(response, &asked.admission).await {
+        Ok(counted) => return (counted, code),
+        Err(problem) => errors::response(errors::of_problem(&problem)),
+    };
+    let code = corrections::correct(call, &mut rejection).await;
+    (rejection, code)
 }
 
 /// The library, for one request.
@@ -227,7 +235,7 @@ async fn serve(call: &Arc<Call>) -> Response<Body> {
             .flatten()
         {
             Some(failure) => errors::response(failure),
-            None => counted(call, response.map(Body::new)).await,
+            None => response.map(Body::new),
         },
         Err(_) => {
             tracing::error!("an answer over S3 could not be written as XML");

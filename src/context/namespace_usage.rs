@@ -2,18 +2,63 @@
 //!
 //! Locks are held for a look only, never over an await.
 
+use std::collections::BTreeMap;
+
 use parking_lot::{Mutex, MutexGuard, RwLock};
 
 use crate::model::ids::{Namespace, PartitionCount, PartitionId};
 use crate::model::limits;
 use crate::model::usage::{NamespaceUsage, Usage};
 
+/// Number of namespaces of one tenant.
+#[derive(Clone, Copy, Default)]
+struct NamespaceCounts {
+    /// Namespaces with any rows, including tombstones.
+    with_rows: usize,
+    with_data: usize,
+}
+
+/// Usage summed over partitions, with running namespace counts so that a write needs no scan.
+#[derive(Default)]
+struct Totals {
+    usage: NamespaceUsage,
+    tenants: BTreeMap<Namespace, NamespaceCounts>,
+}
+
+impl Totals {
+    fn new(all: NamespaceUsage) -> Self {
+        let mut totals = Self::default();
+        for (namespace, usage) in all {
+            totals.set(namespace, usage);
+        }
+        totals
+    }
+
+    fn get(&self, namespace: &Namespace) -> Usage {
+        self.usage.get(namespace).copied().unwrap_or_default()
+    }
+
+    fn set(&mut self, namespace: Namespace, usage: Usage) {
+        let count = |usage: Usage| [usage != Usage::default(), usage.has_data()].map(usize::from);
+        let (before, after) = (count(self.get(&namespace)), count(usage));
+        if before != after
+            && !namespace.is_whole_tenant()
+            && let Some(tenant) = namespace.whole_tenant()
+        {
+            let counts = self.tenants.entry(tenant).or_default();
+            counts.with_rows = counts.with_rows + after[0] - before[0];
+            counts.with_data = counts.with_data + after[1] - before[1];
+        }
+        put(&mut self.usage, namespace, usage);
+    }
+}
+
 #[derive(Default)]
 struct RegionUsage {
     /// Of all partitions that are here.
-    here: NamespaceUsage,
+    here: Totals,
     /// Of all that the region has, as other nodes have said; none where all of them are here.
-    gathered: Option<NamespaceUsage>,
+    gathered: Option<Totals>,
 }
 
 pub struct UsageTable {
@@ -51,9 +96,9 @@ impl UsageTable {
         let mut region = self.region.write();
         for (namespace, after) in changed {
             let before = known.get(&namespace).copied().unwrap_or_default();
-            let sum = region.here.get(&namespace).copied().unwrap_or_default();
+            let sum = region.here.get(&namespace);
             let sum = sum.after(after.growth_since(before));
-            put(&mut region.here, namespace.clone(), sum);
+            region.here.set(namespace.clone(), sum);
             put(&mut known, namespace, after);
         }
     }
@@ -68,7 +113,7 @@ impl UsageTable {
 
     /// What namespaces take in all partitions that are here. It is known, where [`Self::within`] has to add up.
     pub fn here(&self) -> NamespaceUsage {
-        self.region.read().here.clone()
+        self.region.read().here.usage.clone()
     }
 
     /// What namespaces take in some partitions that are here; only this one, if one is named.
@@ -95,30 +140,22 @@ impl UsageTable {
     pub fn in_region(&self, namespace: &Namespace) -> Usage {
         let region = self.region.read();
         let sums = region.gathered.as_ref().unwrap_or(&region.here);
-        sums.get(namespace).copied().unwrap_or_default()
+        sums.get(namespace)
     }
 
     /// Whether a namespace has nothing, and its tenant data in as many others as it may.
     pub fn is_one_too_many(&self, namespace: &Namespace, tenant: &Namespace) -> bool {
         let region = self.region.read();
         let sums = region.gathered.as_ref().unwrap_or(&region.here);
-        let has_most = || {
-            // The tenant itself comes first.
-            let theirs = sums.range::<Namespace, _>(tenant..).skip(1);
-            let theirs = theirs.take_while(|(name, _)| tenant.covers(name));
-            let (mut all, mut with_data) = (0, 0);
-            for (_, usage) in theirs {
-                all += 1;
-                with_data += usize::from(usage.has_data());
-            }
-            let is_new = !sums.contains_key(namespace);
-            with_data >= limits::TENANT_NAMESPACES_MAX || (is_new && all >= limits::TENANT_USAGE_ENTRIES_MAX)
-        };
-        !sums.get(namespace).is_some_and(|usage| usage.has_data()) && has_most()
+        let usage = sums.get(namespace);
+        let counts = sums.tenants.get(tenant).copied().unwrap_or_default();
+        (!usage.has_data() && counts.with_data >= limits::TENANT_NAMESPACES_MAX)
+            || (usage == Usage::default() && counts.with_rows >= limits::TENANT_USAGE_ENTRIES_MAX)
     }
 
     /// Other nodes have said what the region has; none where all of it is here.
     pub fn set_gathered(&self, gathered: Option<NamespaceUsage>) {
+        let gathered = gathered.map(Totals::new);
         self.region.write().gathered = gathered;
     }
 }
@@ -173,6 +210,29 @@ mod tests {
         assert_eq!(in_region("shop"), 3);
         table.replace(P, NamespaceUsage::new());
         table.replace(Q, NamespaceUsage::new());
-        assert!(table.region.read().here.is_empty() && table.within(all(), None).is_empty());
+        assert!(table.region.read().here.usage.is_empty() && table.within(all(), None).is_empty());
+    }
+
+    #[test]
+    fn namespace_limit_is_checked_without_scanning_the_tenant() {
+        let table = UsageTable::new(PartitionCount::new(2).unwrap());
+        let name = |number: usize| format!("acme/n{number}").parse::<Namespace>().unwrap();
+        let (tenant, limit) = (name(0).whole_tenant().unwrap(), limits::TENANT_USAGE_ENTRIES_MAX);
+        let tombstone = Usage {
+            footprint: 65,
+            ..Usage::default()
+        };
+        let names = (0..limit).map(name).chain([tenant.clone()]);
+        table.update(P, names.map(|name| (name, tombstone)).collect());
+        // With a scan per check, this loop takes minutes.
+        for number in 0..limit {
+            assert!(!table.is_one_too_many(&name(number), &tenant));
+        }
+        assert!(table.is_one_too_many(&name(limit), &tenant));
+        let full = table.here();
+        table.update(P, [(name(0), Usage::default())].into());
+        assert!(!table.is_one_too_many(&name(limit), &tenant));
+        table.set_gathered(Some(full));
+        assert!(table.is_one_too_many(&name(limit), &tenant));
     }
 }

@@ -364,4 +364,17 @@ mod tests {
             assert_eq!(catalog.bucket_named("photos"), first.map(name), "{namespace}");
         }
     }
+
+    #[test]
+    fn bucket_policies_are_charged_for_their_parsed_size() {
+        let entries = 10_000;
+        let configuration = NamespaceConfiguration {
+            bucket: Some(Arc::new(Bucket {
+                documents: [(bucket::POLICY.to_owned(), "1,".repeat(entries))].into(),
+                ..Bucket::default()
+            })),
+            ..NamespaceConfiguration::default()
+        };
+        assert!(configuration.size_bytes() > entries * 2 * size_of::<String>());
+    }
 }

@@ -41,6 +41,9 @@ pub const ACCESS_KEY_NAME_BYTES_MAX: usize = 64;
 pub const ACCESS_KEY_NAMESPACES_MAX: usize = 64;
 /// Bytes of the policy of a key or a bucket, as AWS has it for buckets. Each node has all of them in memory.
 pub const POLICY_BYTES_MAX: usize = 20 * 1024;
+/// Approximate worst-case memory of a parsed policy per byte of its text. Each two-byte entry of a
+/// list such as `[1,1,1]` becomes a pattern with its own allocation.
+pub const POLICY_MEMORY_FACTOR: usize = 32;
 /// Bytes of what a policy looks at in a request, such as a header: more than a key or the source of a copy has. Comparing can take as many steps as
 /// both texts have, multiplied; a longer one counts as one that nobody can read.
 pub const POLICY_VALUE_BYTES_MAX: usize = 4 * 1024;

@@ -7,7 +7,7 @@ use bytes::Bytes;
 use tokio::time::timeout;
 
 use crate::auth::{AuthKey, new_key_id, new_secret};
-use crate::context::admissions::Admissions;
+use crate::context::admissions::{Admission, Admissions};
 use crate::context::errors::RegionError;
 use crate::context::views::Answer;
 use crate::coordinator::LocalRegion;
@@ -75,7 +75,12 @@ impl LocalRegion {
 
     /// The keys that an admin governs, as this node knows them. Where it lacks what whoever asks has seen, its own region is among those that may
     /// not go by them.
-    pub(crate) async fn access_keys(&self, admin: &Grant, seen: &SessionToken) -> Vec<AccessKeyView> {
+    pub(crate) async fn access_keys(
+        &self,
+        admin: &Grant,
+        seen: &SessionToken,
+        admission: Option<&Admission>,
+    ) -> Vec<AccessKeyView> {
         let (context, scope) = (self.context(), PartitionScope::Partition(SYSTEM_PARTITION));
         // Another node of this region may have changed some. What is known here is better than nothing.
         let _ = self.catch_up_with_region(scope).await;
@@ -83,6 +88,10 @@ impl LocalRegion {
             || timeout(SESSION_TIMEOUT, self.wait_for_session(scope, seen, None))
                 .await
                 .is_ok();
+        // Throttles after the waits above, which can release many requests at once.
+        if let Some(admission) = admission {
+            admission.throttle().await;
+        }
         let (now, silence_ms) = (context.clock.tick(), context.silence_ms());
         let peers = context.peers.iter();
         let peers: Vec<_> = peers

@@ -22,6 +22,8 @@ use crate::model::{bucket, limits};
 /// The name of the document that says how large objects must be to change their storage class. None does, but Terraform waits until it is told what
 /// it has set.
 const TRANSITION_SIZE: &str = "transition_size";
+/// Stored documents above this size are parsed only after other tasks have run.
+const THROTTLED_BYTES_MIN: usize = 4096;
 
 /// What is said of a bucket, by the name that it is stored under.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -92,8 +94,12 @@ impl Call {
 
     pub(super) async fn document(&self, document: Document) -> Result<String, S3Error> {
         let OpenBucket { settings, .. } = self.bucket().await?;
-        let text = settings.documents.get(document.name()).cloned();
-        text.ok_or_else(|| document.missing())
+        let text = settings.documents.get(document.name());
+        let text = text.ok_or_else(|| document.missing())?;
+        if text.len() > THROTTLED_BYTES_MIN {
+            self.asked().admission.throttle().await;
+        }
+        Ok(text.clone())
     }
 }
 

@@ -9,13 +9,14 @@ use std::time::Duration;
 use axum::body::Body;
 use bytes::Bytes;
 use futures_util::future::join_all;
-use futures_util::stream;
+use futures_util::{FutureExt as _, stream};
 use serde_json::{Value, json};
-use tokio::time::sleep;
+use tokio::time::{sleep, timeout};
 
-use crate::api::access_test::Guarded;
+use crate::api::access_test::{Guarded, id_of};
 use crate::api::s3::client_test::{UNSIGNED, refused, send, send_signed, texts};
 use crate::api::test_client::{Answer, Headers};
+use crate::model::access::Principal;
 use crate::node::kit::ports_on;
 use crate::node::objects_test_kit::content;
 use crate::ports::store::Family;
@@ -434,4 +435,30 @@ async fn deduplication_does_not_cross_tenants() {
         assert_eq!(added(&other, "PUT /photos/guess", &[], &body).await, first);
         assert!(lab.s3("GET /photos/guess", &[], "").await.body == body);
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn key_listings_and_large_bucket_documents_are_throttled() {
+    let lab = Lab::start("unused").await;
+    let rule =
+        "<Rule><Prefix>a</Prefix><Status>Enabled</Status><Expiration><Days>1</Days></Expiration></Rule>";
+    let rules = format!(
+        "<LifecycleConfiguration>{}</LifecycleConfiguration>",
+        rule.repeat(100)
+    );
+    lab.s3("PUT /photos?lifecycle=", &[], rules).await.expect(200);
+    let node = &lab.node.server.node;
+    let usage = node.context().access.usage(Principal::Key(id_of(&lab.key)));
+    let admission = node.region().admit(0, usage.as_ref()).unwrap();
+    // After one poll, this future holds the tenant's only permit.
+    let mut blocker = Box::pin(admission.throttle());
+    assert!(blocker.as_mut().now_or_never().is_none());
+
+    let mut rules = Box::pin(lab.s3("GET /photos?lifecycle=", &[], ""));
+    let mut keys = Box::pin(lab.node.send(&lab.key, "GET /v1/cluster/keys"));
+    assert!(timeout(Duration::from_secs(1), &mut rules).await.is_err());
+    assert!(timeout(Duration::from_secs(1), &mut keys).await.is_err());
+    drop(blocker);
+    rules.await.expect(200);
+    keys.await.expect(200);
 }

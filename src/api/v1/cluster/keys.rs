@@ -162,7 +162,7 @@ pub(super) async fn list(api: &Api, http: &HttpRequest<'_>) -> Result<Response<B
         .tenant
         .map(|_| api.region.admit(0, http.caller.usage.as_ref()));
     let admission = admission.transpose().map_err(errors::problem)?;
-    let keys = api.region.access_keys(admin, &seen).await;
+    let keys = api.region.access_keys(admin, &seen, admission.as_ref()).await;
     let keys = keys.into_iter();
     let now = api.settings.clock.now();
     let keys = keys.map(|key| shown(key, admin, now)).collect();

@@ -363,3 +363,16 @@ async fn a_disk_that_ends_in_the_middle_of_a_chunk_keeps_all_before_it_and_goes_
     assert_eq!(chunks.has(&stored).await.unwrap(), vec![true; stored.len()]);
     assert!(chunks.verify_some(None, u64::MAX).await.unwrap().ids.is_empty());
 }
+
+#[tokio::test]
+async fn canceled_read_leaves_the_queue() {
+    let data = tempfile::tempdir().unwrap();
+    let chunks = open(data.path(), &MemoryStore::new());
+    let permits = u32::try_from(limits::CHUNK_READS_MAX).unwrap();
+    let _busy = chunks.reads.acquire_many(permits).await.unwrap();
+    let (sender, receiver) = oneshot::channel::<()>();
+    let read = chunks.read(move |_| Ok(sender.send(()).is_ok()));
+    assert!(read.now_or_never().is_none());
+    let outcome = timeout(Duration::from_secs(10), receiver).await;
+    assert!(outcome.expect("the read is still queued").is_err());
+}

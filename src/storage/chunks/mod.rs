@@ -127,8 +127,14 @@ impl FileChunks {
         work: impl FnOnce(&Reader) -> Result<T, ChunkError> + Send + 'static,
     ) -> Result<T, ChunkError> {
         let (reads, reader) = (Arc::clone(&self.reads), Arc::clone(&self.reader));
+        let (_caller, canceled) = oneshot::channel::<()>();
         let reading = tokio::spawn(async move {
-            let _place = reads.acquire().await.expect("it is never closed");
+            // A canceled request has released its pool permits, so its read must leave the queue.
+            let _permit = tokio::select! {
+                biased;
+                _ = canceled => return Ok(Err(ChunkError::Store(StoreError::Closed))),
+                permit = reads.acquire() => permit.expect("the semaphore is never closed"),
+            };
             tokio::task::spawn_blocking(move || work(&reader)).await
         });
         let done = reading.await.flatten();

@@ -23,7 +23,7 @@ use crate::model::mutation::{self, Mutation};
 use crate::model::partition::PartitionState;
 use crate::model::raft::Term;
 use crate::model::replication::inbox::{Inbox, Taken};
-use crate::model::usage::allowance;
+use crate::model::usage::{Quota, allowance};
 use crate::model::vector::Dot;
 use crate::partition::maintenance::{Maintenance, MaintenanceQueue, tell};
 use crate::partition::message::{Drained, PendingWrite, Receipts, WhenTaken};
@@ -350,6 +350,17 @@ impl PartitionEngine {
             let used_up = self.context.used_up(&write.namespace);
             if !used_up.is_empty() {
                 builder.refuse_growth(write.namespace.clone(), used_up);
+            }
+            // The size of an entry bounds the growth from records, but not from chunk references.
+            if write.operation.record_type().has_chunks() {
+                for (holder, bytes) in self.context.namespaces.byte_quotas(&write.namespace) {
+                    let usage = self.context.usage.in_region(&holder);
+                    let quota = Quota {
+                        records: None,
+                        bytes: Some(bytes),
+                    };
+                    builder.track_quota(holder, usage, quota);
+                }
             }
         }
     }

@@ -462,3 +462,16 @@ async fn key_listings_and_large_bucket_documents_are_throttled() {
     rules.await.expect(200);
     keys.await.expect(200);
 }
+
+#[tokio::test(start_paused = true)]
+async fn concurrent_copies_of_a_version_stop_at_the_quota() {
+    let lab = Lab::start("acme%2F").await;
+    let on = "<VersioningConfiguration><Status>Enabled</Status></VersioningConfiguration>";
+    lab.s3("PUT /photos?versioning=", &[], on).await.expect(200);
+    let put = lab.s3("PUT /photos/k", &[], unique(0, OBJECT)).await.expect(200);
+    let source = format!("/photos/k?versionId={}", put.header("x-amz-version-id"));
+    let headers = [("x-amz-copy-source", source.as_str())];
+    let copies = join_all((0..20).map(|_| lab.s3("PUT /photos/k", &headers, ""))).await;
+    // The first copy starts below the quota and may exceed it.
+    assert_eq!(copies.iter().filter(|copy| copy.status.is_success()).count(), 1);
+}

@@ -18,7 +18,7 @@ use crate::model::request::{
     Applied, BatchRefusal, Operation, Precondition, WriteEffect, WriteRefusal, WriteRequest,
 };
 use crate::model::rows::Row;
-use crate::model::usage::UsedUp;
+use crate::model::usage::{Growth, UsedUp};
 use crate::model::vector::VersionVector;
 use crate::model::workspace::{ApplyError, RowSource, Summary, Workspace};
 
@@ -29,6 +29,8 @@ pub struct Preparation {
     now: WallTime,
     /// The namespace of the current transaction has used up a quota.
     is_over_quota: bool,
+    /// Growth of the current transaction, if it is being measured.
+    growth: Option<Growth>,
 }
 
 impl Preparation {
@@ -47,6 +49,7 @@ impl Preparation {
             commit,
             now,
             is_over_quota: false,
+            growth: None,
         }
     }
 
@@ -75,7 +78,7 @@ impl Preparation {
         used_up: &[UsedUp],
     ) -> Result<Result<Outcome, UsedUp>, ApplyError<S::Error>> {
         // A single write is refused before it has done anything, but for what it adds.
-        if writes.len() > 1 || !used_up.is_empty() {
+        if writes.len() > 1 || !used_up.is_empty() || self.growth.is_some() {
             workspace.begin_batch();
         }
         self.is_over_quota = !used_up.is_empty();
@@ -94,8 +97,21 @@ impl Preparation {
             self.take_back(workspace, changes);
             return Ok(Err(used_up.clone()));
         }
+        if let Some(growth) = &mut self.growth {
+            *growth = workspace.grown();
+        }
         workspace.undo = None;
         Ok(Ok(Ok(answers)))
+    }
+
+    /// Makes the next call of [`Self::execute_all`] measure its growth.
+    pub fn measure_growth(&mut self) {
+        self.growth = Some(Growth::default());
+    }
+
+    /// Stops measuring and returns the growth, which is zero for a rejected transaction.
+    pub fn take_growth(&mut self) -> Growth {
+        self.growth.take().unwrap_or_default()
     }
 
     /// Takes back what was done since the commit had so many changes.

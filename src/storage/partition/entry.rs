@@ -21,7 +21,7 @@ use crate::model::repair::{Repair, RowRepair};
 use crate::model::replication::retention::Cut;
 use crate::model::request::{BatchRefusal, Transaction};
 use crate::model::rows::{JoinedVectors, Resolved, Row};
-use crate::model::usage::{NamespaceUsage, UsedUp};
+use crate::model::usage::{NamespaceUsage, Quota, Usage, UsedUp};
 use crate::model::workspace::{ApplyError, Preparation, Workspace};
 use crate::ports::store::{Family, WriteSet};
 use crate::storage::partition::joining::put_step;
@@ -80,6 +80,8 @@ pub struct EntryBuilder<'a> {
     outcomes: Outcomes<'a>,
     /// Which quotas forbid namespaces to grow.
     used_up: BTreeMap<Namespace, Vec<UsedUp>>,
+    /// Quotas by holder, with a usage that includes the transactions of this entry so far.
+    tracked: BTreeMap<Namespace, (Usage, Quota)>,
     /// Namespaces that may not store more idempotency records, with the allowance they have
     /// reached.
     over_allowance: BTreeMap<Namespace, u64>,
@@ -102,6 +104,7 @@ impl<'a> EntryBuilder<'a> {
             workspace: Workspace::new(rows),
             outcomes: Outcomes::new(rows),
             used_up: BTreeMap::new(),
+            tracked: BTreeMap::new(),
             over_allowance: BTreeMap::new(),
             entry: Entry::default(),
             writes: WriteSet::new(),
@@ -149,6 +152,11 @@ impl<'a> EntryBuilder<'a> {
     /// Transactions that add to a namespace are refused from here on, since quotas are used up. Commits never are.
     pub fn refuse_growth(&mut self, namespace: Namespace, used_up: Vec<UsedUp>) {
         self.used_up.insert(namespace, used_up);
+    }
+
+    /// Rechecks the quota of a namespace or tenant before each transaction, starting from `usage`.
+    pub fn track_quota(&mut self, holder: Namespace, usage: Usage, quota: Quota) {
+        self.tracked.insert(holder, (usage, quota));
     }
 
     /// Rejects new idempotency keys of a namespace from here on. Repeats still get their outcome.
@@ -225,13 +233,7 @@ impl<'a> EntryBuilder<'a> {
         transaction: &Transaction,
     ) -> Result<Result<Outcome, UsedUp>, EntryError> {
         if !mutation::is_on(Mutation::SplitBatch) {
-            let writes = &transaction.writes;
-            let used_up = writes
-                .first()
-                .and_then(|write| self.used_up.get(&write.namespace))
-                .map(Vec::as_slice)
-                .unwrap_or_default();
-            return Ok(preparation.execute_all(&mut self.workspace, writes, used_up)?);
+            return self.execute_within_quotas(preparation, transaction);
         }
         let mut answers = Vec::new();
         for (position, write) in transaction.writes.iter().enumerate() {
@@ -246,6 +248,32 @@ impl<'a> EntryBuilder<'a> {
             }
         }
         Ok(Ok(Ok(answers)))
+    }
+
+    /// Executes a transaction unless a quota forbids it, and updates the tracked usage.
+    fn execute_within_quotas(
+        &mut self,
+        preparation: &mut Preparation,
+        transaction: &Transaction,
+    ) -> Result<Result<Outcome, UsedUp>, EntryError> {
+        let writes = &transaction.writes;
+        let namespace = writes.first().map(|write| &write.namespace);
+        let used_up = namespace.and_then(|namespace| self.used_up.get(namespace));
+        let mut used_up = used_up.cloned().unwrap_or_default();
+        let mut usages = Vec::new();
+        for (holder, (usage, quota)) in &mut self.tracked {
+            if namespace.is_some_and(|namespace| holder.covers(namespace)) {
+                used_up.extend(UsedUp::new(holder, *usage, *quota));
+                usages.push(usage);
+                preparation.measure_growth();
+            }
+        }
+        let outcome = preparation.execute_all(&mut self.workspace, writes, &used_up)?;
+        let growth = preparation.take_growth();
+        for usage in usages {
+            *usage = usage.after(growth);
+        }
+        Ok(outcome)
     }
 
     /// Does what the node that leads the partition has built over the same rows.

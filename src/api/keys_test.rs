@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use futures_util::future::join_all;
 use serde_json::{Value, json};
 use tokio::time::Instant;
 
@@ -194,4 +195,14 @@ async fn a_node_without_an_auth_key_makes_no_keys_and_looks_at_none() {
     answer.problem_saying(409, "conflict", "atoll key init");
     let listed: Value = server.json("GET /v1/cluster/keys", "").await;
     assert_eq!(listed, json!({"keys": []}));
+}
+
+#[tokio::test(start_paused = true)]
+async fn concurrent_key_creations_stop_at_the_tenant_limit() {
+    let node = Guarded::start(None).await;
+    let admin = node.key("role=admin&tenant=acme").await;
+    let create = |_| node.send(&admin, "POST /v1/cluster/keys?name=app&role=reader");
+    let responses = join_all((0..limits::TENANT_KEYS_MAX + 50).map(create)).await;
+    let created = responses.iter().filter(|response| response.status.is_success());
+    assert_eq!(created.count(), limits::TENANT_KEYS_MAX - 1);
 }

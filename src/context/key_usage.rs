@@ -7,6 +7,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
+use tokio::sync::Mutex;
+
 use crate::context::admissions::NotAdmitted;
 use crate::context::node::NodeContext;
 use crate::context::pools::{Share, ShareKind};
@@ -40,6 +42,8 @@ pub struct TenantUsage {
     usage: KeyUsage,
     /// When the buckets of what the audit log has of its admins are full again: of what they read, and of what they change.
     audited: [AtomicU64; 2],
+    /// Held from the check of [`limits::TENANT_KEYS_MAX`] until the new key is stored.
+    pub(crate) key_creation: Mutex<()>,
 }
 
 impl TenantUsage {
@@ -55,6 +59,7 @@ impl TenantUsage {
             all,
             usage,
             audited: Default::default(),
+            key_creation: Mutex::new(()),
         }
     }
 

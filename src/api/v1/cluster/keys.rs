@@ -204,6 +204,10 @@ pub(super) async fn create(api: &Api, http: &HttpRequest<'_>) -> Result<Response
     }
     grant.policies = policy_in(http.body)?.flatten().into_iter().collect();
     let limit = limit_in(http.query)?;
+    let _creating = match http.caller.usage.as_ref().and_then(|usage| usage.tenant()) {
+        Some(tenant) => Some(tenant.key_creation.lock().await),
+        None => None,
+    };
     let made = api.region.make_access_key(admin, name.to_owned(), grant, limit);
     let made = made.await.map_err(errors::problem)?;
     Ok(changed(api, StatusCode::CREATED, made))

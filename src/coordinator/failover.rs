@@ -76,6 +76,8 @@ impl<'a> Execution<'a> {
             && self.request.is_read()
             && self.request.origin.node.is_none()
             && response.region == self.region.region()
+            // A retry after the deadline would only replace the cause with a timeout.
+            && !self.remaining().is_zero()
     }
 
     /// Retries a read on other replicas. Returns `failed` if no replica can serve the read.

@@ -150,16 +150,21 @@ impl LocalRegion {
         }
     }
 
-    /// Like [`Self::confirm_settings`], but skips unreachable regions and ignores failures.
+    /// Like [`Self::confirm_settings`], but skips unreachable regions and ignores a timeout.
     async fn confirm_where_reachable(&self, deadline: Instant, admission: &Admission) {
         let _permit = timeout_at(deadline, admission.acquire(Queue::ForwardedRequests)).await;
-        let (context, change) = (self.context(), self.settings_token());
-        let is_reachable = |peer: &PeerRegion| peer.is_heard(context.clock.tick(), context.silence_ms());
-        let mut regions = self.cluster().1;
-        regions.retain(|region| context.peer(region).is_none_or(|peer| is_reachable(peer)));
-        let confirming = regions
-            .iter()
-            .map(|region| self.confirm_in(*region, &change, deadline));
+        let (context, change) = (self.context(), &self.settings_token());
+        let is_reachable = |peer: &PeerRegion| {
+            peer.is_heard(context.clock.tick(), context.silence_ms())
+                && !context.connections(&peer.region()).is_empty()
+        };
+        let confirming = self.cluster().1.into_iter().map(|region| async move {
+            while context.peer(&region).is_none_or(|peer| is_reachable(peer))
+                && self.confirm_in(region, change, deadline).await.is_err()
+            {
+                sleep(POLL).await;
+            }
+        });
         let _ = timeout_at(deadline, join_all(confirming)).await;
     }
 

@@ -278,10 +278,18 @@ async fn a_new_bucket_is_usable_in_every_reachable_region() {
         peer.is_heard(now, context.silence_ms()) && !context.connections(&peer.region()).is_empty()
     };
     converge(&eu[0], us).await;
-    for (node, site) in eu.iter().enumerate() {
-        until(async || reaches_us(site)).await;
-        put(site, &format!("/new-{node}"), "").await;
-        put(us, &format!("/new-{node}/k"), "").await;
+    let mut buckets = (0..20).map(|number| format!("/new-{number}"));
+    for site in eu {
+        // A creation that exhausts its 3 s wait for other regions guarantees nothing about them.
+        let bucket = loop {
+            until(async || reaches_us(site)).await;
+            let (bucket, started) = (buckets.next().unwrap(), Instant::now());
+            put(site, &bucket, "").await;
+            if started.elapsed() < Duration::from_secs(3) {
+                break bucket;
+            }
+        };
+        put(us, &format!("{bucket}/k"), "").await;
     }
     stop(sites).await;
 }

@@ -1,6 +1,6 @@
 //! How namespaces are configured, as this node knows it. Writes take their policy from here; apply never looks here (design rule 8).
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use parking_lot::RwLock;
@@ -34,6 +34,8 @@ pub struct NamespaceCatalog {
     buckets: RwLock<BTreeMap<Box<str>, BTreeMap<Namespace, WallTime>>>,
     /// Reverse lookup for the tenants and namespaces that have a byte quota, or once had one.
     chunk_owners: RwLock<BTreeMap<ChunkOwner, Namespace>>,
+    /// Deleted buckets that have not been checked for unfinished multipart uploads yet.
+    deleted_buckets: RwLock<BTreeSet<Namespace>>,
 }
 
 #[derive(Debug, Default)]
@@ -62,6 +64,7 @@ impl NamespaceCatalog {
             configured: RwLock::new(BTreeMap::from([(Namespace::iam(), of_keys)])),
             buckets: RwLock::default(),
             chunk_owners: RwLock::default(),
+            deleted_buckets: RwLock::default(),
         };
         read_all(&catalog, store)?;
         Ok(catalog)
@@ -112,10 +115,18 @@ impl NamespaceCatalog {
     fn note(&self, namespace: &Namespace, bucket: Option<&Bucket>) {
         let mut buckets = self.buckets.write();
         let named = buckets.entry(namespace.plain_name().into()).or_default();
-        match bucket {
+        let previous = match bucket {
             Some(bucket) => named.insert(namespace.clone(), bucket.created),
             None => named.remove(namespace),
         };
+        if previous.is_some() && previous != bucket.map(|bucket| bucket.created) {
+            self.deleted_buckets.write().insert(namespace.clone());
+        }
+    }
+
+    /// Returns the buckets that were deleted since the previous call, including re-created ones.
+    pub fn take_deleted_buckets(&self) -> BTreeSet<Namespace> {
+        std::mem::take(&mut self.deleted_buckets.write())
     }
 
     /// The namespaces that have a quota, in order.
@@ -331,6 +342,7 @@ mod tests {
             configured: RwLock::new([(name("acme/shop"), known)].into()),
             buckets: RwLock::default(),
             chunk_owners: RwLock::default(),
+            deleted_buckets: RwLock::default(),
         };
         assert!(!catalog.has_room(&name("acme/bank"), &half()));
         assert!(catalog.has_room(&name("acme/bank"), &NamespaceConfiguration::default()));
@@ -347,6 +359,7 @@ mod tests {
             configured: RwLock::default(),
             buckets: RwLock::default(),
             chunk_owners: RwLock::default(),
+            deleted_buckets: RwLock::default(),
         };
         let made = |millis| Bucket {
             created: WallTime::from_millis(millis),

@@ -32,6 +32,10 @@ const INTERVAL: Duration = Duration::from_millis(limits::LIFECYCLE_INTERVAL_MS);
 /// Parts of an upload that are removed with one write, with what the object would have been.
 const REMOVED_PARTS_MAX: usize = limits::OPERATIONS_PER_REQUEST_MAX - 1;
 
+/// Minimum time between the deletion of a bucket and the abort of its uploads. A deletion that
+/// finds a concurrent object restores the bucket within this time.
+const ORPHANED_UPLOAD_DELAY: Duration = Duration::from_millis(limits::REQUEST_TIMEOUT_MS_DEFAULT);
+
 /// Time that other regions get to deliver their latest writes before a page is read.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_millis(limits::REQUEST_TIMEOUT_MS_DEFAULT);
 
@@ -107,12 +111,28 @@ impl Objects {
         }
     }
 
-    /// Looks at all buckets once. They take turns with each page, so that a large one holds up no other.
+    /// Aborts the multipart uploads of deleted buckets, which count against the quota although no
+    /// client can list or abort them. Runs forever; the hourly pass covers failures and restarts.
+    pub(super) async fn abort_orphaned_uploads(&self, read: ReadRules) {
+        let context = self.context();
+        loop {
+            let deleted = context.namespaces.take_deleted_buckets();
+            let walks = deleted.into_iter().map(Walk::new).collect();
+            sleep(ORPHANED_UPLOAD_DELAY).await;
+            self.run_walks(walks, read, context.clock.earlier_time()).await;
+        }
+    }
+
+    /// Applies the lifecycle rules of all buckets once.
     pub(crate) async fn expire_all(&self, read: ReadRules, now: WallTime) {
+        // Deleted buckets are included because they may still have uploads.
+        let buckets = self.context().namespaces.configured().into_iter();
+        self.run_walks(buckets.map(Walk::new).collect(), read, now).await;
+    }
+
+    /// Processes one page of each bucket in turn, so that a large bucket does not delay the others.
+    async fn run_walks(&self, mut walks: VecDeque<Walk>, read: ReadRules, now: WallTime) {
         let (context, region) = (self.context(), self.region.region());
-        // Also those that are no buckets any more: uploads may be left of them.
-        let buckets = context.namespaces.configured().into_iter();
-        let mut walks: VecDeque<Walk> = buckets.map(Walk::new).collect();
         while let Some(mut walk) = walks.pop_front() {
             let begun = context.clock.tick();
             let has_more = match self.look_on(&mut walk, read, now).await {
@@ -218,7 +238,7 @@ impl Objects {
                     // Of those that have ended parts may be left.
                     if let Some(id) = &entry.place.id
                         && (begun.as_ref().is_none_or(is_over)
-                            || terms.settings.is_some_and(|bucket| bucket.is_foreign_upload(id)))
+                            || terms.settings.is_none_or(|bucket| bucket.is_foreign_upload(id)))
                         && self.ends_upload(&walk.bucket, id)
                     {
                         expiring.push(self.expire_upload(&walk.bucket, key, id, terms).boxed());

@@ -63,6 +63,9 @@ impl Objects {
             keep_going("removing unused chunks", || Box::pin(self.collect_garbage())),
             keep_going("enforcing chunk budgets", || Box::pin(self.sweep_on_request())),
             keep_going("ending objects", || Box::pin(self.tend_lifecycles(read_rules))),
+            keep_going("aborting uploads", || Box::pin(
+                self.abort_orphaned_uploads(read_rules)
+            )),
             keep_going("reading chunks again", || Box::pin(self.scrub(scrub_interval)))
         );
     }

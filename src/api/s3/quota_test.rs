@@ -475,3 +475,19 @@ async fn concurrent_copies_of_a_version_stop_at_the_quota() {
     // The first copy starts below the quota and may exceed it.
     assert_eq!(copies.iter().filter(|copy| copy.status.is_success()).count(), 1);
 }
+
+#[tokio::test(start_paused = true)]
+async fn uploads_of_a_deleted_bucket_release_their_quota_within_seconds() {
+    for next_bucket in ["photos", "videos"] {
+        let lab = Lab::start("acme%2F").await;
+        let upload = lab.create_upload("k").await;
+        let part = format!("PUT /photos/k?partNumber=1&uploadId={upload}");
+        lab.s3(&part, &[], unique(0, QUOTA)).await.expect(200);
+        lab.s3("DELETE /photos", &[], "").await.expect(204);
+        lab.s3(&format!("PUT /{next_bucket}"), &[], "").await.expect(200);
+        let put = format!("PUT /{next_bucket}/k");
+        refused(&lab.s3(&put, &[], "x").await, 403, "QuotaExceeded");
+        sleep(Duration::from_secs(12)).await;
+        lab.s3(&put, &[], "x").await.expect(200);
+    }
+}

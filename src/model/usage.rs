@@ -238,9 +238,15 @@ fn described(is_of_tenant: bool, usage: Usage, quota: Quota) -> String {
         .map_or_else(String::new, |max| {
             format!(", and {overhead} of {max} bytes for tombstones, delete markers and metadata")
         });
+    // Clients cannot delete tombstones.
+    let alternative = if usage.has_data() {
+        ", or delete unneeded data"
+    } else {
+        ""
+    };
     format!(
-        "{who} has used up its quota in this region ({both}{overhead}): nothing was done; delete what is not needed, or let {admin} raise the quota \
-         (`atoll namespace set`)"
+        "{who} has used up its quota in this region ({both}{overhead}): nothing was changed; \
+         have {admin} raise the quota with `atoll namespace set`{alternative}"
     )
 }
 
@@ -319,6 +325,20 @@ mod tests {
         assert!(text.contains("(500 of 400 bytes)"), "{text}");
         let text = of_records.to_string();
         assert!(text.contains("(10 of 10 records, 500 of 501 bytes)"), "{text}");
+    }
+
+    #[test]
+    fn error_does_not_advise_deleting_when_only_tombstones_remain() {
+        let tombstones = Usage {
+            footprint: 1 << 30,
+            ..Usage::default()
+        };
+        let quota = Quota {
+            records: None,
+            bytes: Some(400),
+        };
+        assert!(described(true, USAGE, quota).contains("delete unneeded"));
+        assert!(!described(true, tombstones, quota).contains("delete unneeded"));
     }
 
     #[test]

@@ -239,6 +239,15 @@ impl NodeContext {
         self.groups.holds(partition) && self.peers.iter().any(is_missing)
     }
 
+    /// Returns whether writes to a partition should wait for changes that were lost in a rollback.
+    /// A delete or a precondition would otherwise miss data that is about to be recovered.
+    pub fn delays_writes(&self, partition: PartitionId) -> bool {
+        /// Limits the outage if recovery is slow or its source fails.
+        const RECOVERY_WAIT_MAX: Duration = Duration::from_secs(15);
+        self.clock.tick().after(self.access.begun) < RECOVERY_WAIT_MAX
+            && self.is_missing_own_changes(partition)
+    }
+
     /// Shows in the table of partitions whether this node holds one, for those who wait there. After each change of that.
     pub fn show_holding(&self, partition: PartitionId) {
         // Looked at within: of two changes at once the later one counts.

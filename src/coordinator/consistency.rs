@@ -152,6 +152,9 @@ impl<'a> Guard<'a> {
             }
         }
         if let Action::Write(transaction) = &request.action {
+            if region.context().delays_writes(scope.only()) {
+                Box::pin(self.wait_for_recovery()).await?;
+            }
             // The condition must see every write that was acknowledged at `global_quorum`.
             if transaction.is_conditional() && region.needs_majority(request, execution.level) {
                 self.catch_up_with_majority().await?;
@@ -170,6 +173,18 @@ impl<'a> Guard<'a> {
         let staleness = self.wait_for_staleness().await?;
         self.staleness = staleness.map(|staleness| (staleness, Instant::now()));
         Ok(None)
+    }
+
+    async fn wait_for_recovery(&self) -> Result<(), RegionError> {
+        let execution = self.execution;
+        let recovered = async {
+            while execution.region.context().delays_writes(execution.scope.only()) {
+                sleep(POLL).await;
+            }
+        };
+        let why = "this node has just started and did not catch up with other regions";
+        let recovered = timeout_at(execution.deadline, recovered).await;
+        recovered.map_err(|_| execution.late(why))
     }
 
     async fn catch_up_with_majority(&self) -> Result<(), RegionError> {

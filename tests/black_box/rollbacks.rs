@@ -52,6 +52,21 @@ fn restore(nodes: &[Arc<Region>]) {
     }
 }
 
+/// Restores `us-east` when its lost writes can come back only with a resync, which starts after two
+/// seconds.
+async fn restore_after_log_truncation(cluster: &Cluster) {
+    let (us, eu) = (cluster.nodes_of("us-east"), cluster.eu());
+    cluster.converged().await;
+    wait_until("the log is truncated", async || {
+        let bytes = eu.status().await["log_bytes"].clone();
+        check(bytes == 0, format!("{bytes} bytes"))
+    })
+    .await;
+    stop(us).await;
+    restore(us);
+    start(us, &[]).await;
+}
+
 /// Writes [`WRITES`] new keys, retrying while the region elects leaders.
 async fn write(node: &Region, prefix: &str, consistency: &str) {
     for number in 0..WRITES {
@@ -163,7 +178,7 @@ async fn restored_single_node_region_loses_no_write_while_its_peers_are_down() {
 #[tokio::test(flavor = "multi_thread")]
 async fn restored_home_region_does_not_grant_a_lock_twice() {
     let cluster = Cluster::builder().regions(2).nodes(1).start().await;
-    let (us, eu) = (cluster.nodes_of("us-east"), cluster.eu());
+    let us = cluster.nodes_of("us-east");
     let home = r#"{"home_region": "us-east"}"#;
     us[0].call("PUT", "/v1/data/shop", home).await.expect(200);
     take_snapshots(us).await;
@@ -177,15 +192,20 @@ async fn restored_home_region_does_not_grant_a_lock_twice() {
         request.await.unwrap()
     };
     acquire().await.expect(204);
-    cluster.converged().await;
-    // Without the log, the lock comes back only with a resync, which starts after two seconds.
-    wait_until("the log is truncated", async || {
-        let bytes = eu.status().await["log_bytes"].clone();
-        check(bytes == 0, format!("{bytes} bytes"))
-    })
-    .await;
-    stop(us).await;
-    restore(us);
-    start(us, &[]).await;
+    restore_after_log_truncation(&cluster).await;
     acquire().await.problem(412, "precondition_failed");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn delete_after_a_restore_is_not_undone_by_the_recovered_write() {
+    let cluster = Cluster::builder().regions(2).nodes(1).start().await;
+    let (us, path) = (cluster.nodes_of("us-east"), "/v1/data/shop/registers/k");
+    take_snapshots(us).await;
+    us[0].call("PUT", path, "v").await.expect(204);
+    restore_after_log_truncation(&cluster).await;
+    let headers = [("atoll-timeout-ms", "30000")];
+    let deleted = us[0].try_call("DELETE", path, &headers, Vec::new()).await;
+    deleted.unwrap().expect(204);
+    cluster.converged().await;
+    cluster.eu().call("GET", path, "").await.expect(404);
 }

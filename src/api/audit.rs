@@ -1,6 +1,7 @@
 //! What the audit log is told of requests: who asks for what, from where, and what became of it. What admins change is in it before it is
 //! done. Each protocol has its own names for what it does, and says when it begins and ends.
 
+use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::sync::Arc;
 
@@ -144,6 +145,27 @@ impl Audited {
     /// Records the S3 error code of the response.
     pub(crate) fn set_error(&mut self, code: Option<String>) {
         self.call.error = code;
+    }
+
+    /// Logs one step of the request on a separate line with the same request ID. Does nothing
+    /// unless the request was admitted.
+    pub(crate) fn log_step(
+        &self,
+        api: &Api,
+        (action, resource): (&str, String),
+        parameters: BTreeMap<String, String>,
+        status: StatusCode,
+    ) {
+        if self.is_begun {
+            let call = Call {
+                action: action.to_owned(),
+                resource,
+                parameters,
+                ..self.call.clone()
+            };
+            self.log
+                .note(api.region.context().clock.now(), call, status.as_u16());
+        }
     }
 
     /// Records that the client disconnected before authentication finished.

@@ -28,6 +28,12 @@ pub(super) struct Trail {
     pub(super) has_denial: bool,
 }
 
+/// Joins a bucket name and a key with a slash, and escapes the slashes within them.
+fn resource<'a>(names: impl IntoIterator<Item = &'a str>) -> String {
+    let escape = |name: &str| name.replace('%', "%25").replace('/', "%2F");
+    names.into_iter().map(escape).collect::<Vec<_>>().join("/")
+}
+
 impl Call {
     /// Starts the line for an authenticated request. Returns `None` if the request is not logged.
     pub(super) fn audited(
@@ -40,10 +46,10 @@ impl Call {
         let writes = Verb::of(&self.head.method).is_none_or(Verb::writes);
         let needed = (permission(operation, false).role(), writes);
         let describe = || {
-            let names = question.bucket.iter().chain(&question.key);
-            let names = names.map(|name| name.replace('%', "%25").replace('/', "%2F"));
+            let form = self.form.get().filter(|_| operation == "PostObject");
+            let key = question.key.as_deref().or_else(|| form?.get("key"));
             AuditedCall {
-                resource: names.collect::<Vec<_>>().join("/"),
+                resource: resource(question.bucket.as_deref().into_iter().chain(key)),
                 ..self.audited_call(format!("s3.{operation}"))
             }
         };
@@ -51,6 +57,20 @@ impl Call {
         match is_denied || operation == "PutObjectAcl" {
             true => Audited::security_event(&self.api, from, principal, needed, describe),
             false => Audited::new(&self.api, from, principal, needed, describe),
+        }
+    }
+
+    /// Logs access to an object that the request path does not name, if `audit.data` is on.
+    pub(super) fn audit_object(
+        &self,
+        action: &str,
+        (bucket, key, version): (&str, &str, Option<&str>),
+        status: StatusCode,
+    ) {
+        if let Some(audited) = &self.trail.lock().audited {
+            let version = version.map(|id| ("versionId".to_owned(), id.to_owned()));
+            let step = (action, resource([bucket, key]));
+            audited.log_step(&self.api, step, version.into_iter().collect(), status);
         }
     }
 

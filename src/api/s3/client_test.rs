@@ -175,11 +175,15 @@ impl Client {
     }
 
     pub(super) async fn start_with(access: AccessRules) -> Self {
-        let cluster = ClusterConfig::parse("regions.toml", REGIONS).unwrap();
         let ports = NodePorts {
             access,
             ..ports_on(&Arc::default())
         };
+        Self::start_on(ports).await
+    }
+
+    pub(super) async fn start_on(ports: NodePorts) -> Self {
+        let cluster = ClusterConfig::parse("regions.toml", REGIONS).unwrap();
         let client = Self(start(&cluster, "us-1", ports, surface()).await);
         client.call("PUT /photos").await.expect(200);
         client

@@ -7,7 +7,7 @@
 use std::ops::Range;
 use std::sync::Arc;
 
-use axum::http::HeaderMap;
+use axum::http::{HeaderMap, StatusCode};
 use s3s::dto::{
     CopyObjectInput, CopyObjectOutput, CopyObjectResult, CopySource, ETag, MetadataDirective,
     TaggingDirective,
@@ -24,7 +24,7 @@ use crate::api::s3::permissions::Attempt;
 use crate::api::s3::{acl, checksums, reading, tags};
 use crate::context::views::ObjectView;
 use crate::model::hlc::WallTime;
-use crate::model::ids::Key;
+use crate::model::ids::{Key, SubKey};
 use crate::model::limits;
 use crate::model::object::{ObjectBytes, ObjectVersion};
 use crate::model::request::Precondition;
@@ -59,7 +59,7 @@ impl Source {
 pub(super) async fn source(call: &Call) -> Result<Source, S3Error> {
     let headers = &call.head.headers;
     let Some(CopySource::Bucket {
-        bucket,
+        bucket: bucket_name,
         key: name,
         version_id: id,
     }) = copy_source(headers)
@@ -68,8 +68,8 @@ pub(super) async fn source(call: &Call) -> Result<Source, S3Error> {
             "there are no access points: name the source as BUCKET/KEY",
         ));
     };
-    let own = call.asked().caller.grant.namespace(&bucket);
-    let bucket = call.meant(own.map_err(|wrong| of_name(&wrong))?, &bucket);
+    let own = call.asked().caller.grant.namespace(&bucket_name);
+    let bucket = call.meant(own.map_err(|wrong| of_name(&wrong))?, &bucket_name);
     let attempt = Attempt {
         version: id.as_deref(),
         ..Attempt::new("GetObject", &bucket, Some(&name))
@@ -87,6 +87,8 @@ pub(super) async fn source(call: &Call) -> Result<Source, S3Error> {
     let checked = Conditions::of_copy_source(call).check(&view);
     // Also where the client has it: a copy is no answer to that.
     checked.map_err(|_| precondition_failed())?;
+    let object = (&*bucket_name, key.as_str(), id.as_ref().map(SubKey::as_str));
+    call.audit_object("s3.GetObject", object, StatusCode::OK);
     Ok(Source {
         bucket,
         key,

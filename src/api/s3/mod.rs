@@ -45,6 +45,8 @@ mod tags;
 #[cfg(test)]
 mod acl_test;
 #[cfg(test)]
+mod audit_test;
+#[cfg(test)]
 mod buckets_test;
 #[cfg(test)]
 pub(crate) mod client_test;

@@ -3,7 +3,7 @@
 
 use std::sync::Arc;
 
-use axum::http::{HeaderMap, HeaderValue, header};
+use axum::http::{HeaderMap, HeaderValue, StatusCode, header};
 use s3s::dto::{
     DeleteObjectInput, DeleteObjectOutput, DeleteObjectsInput, DeleteObjectsOutput, DeletedObject, ETag,
     Error as FailedObject, PutObjectInput, PutObjectOutput, StreamingBlob,
@@ -332,8 +332,7 @@ pub(super) async fn delete(
 /// Deletes one of many, if whoever asks may do that.
 async fn delete_named(
     call: &Call,
-    key: &str,
-    version: Option<&str>,
+    (bucket_name, key, version): (&str, &str, Option<&str>),
     wanted: DeleteConditions,
 ) -> Result<Deleted, S3Error> {
     let attempt = Attempt {
@@ -341,7 +340,14 @@ async fn delete_named(
         ..Attempt::new("DeleteObjects", call.bucket_name()?, Some(key))
     };
     let bucket = call.bucket_for(&attempt).await?;
-    delete_one(call, bucket, key, version_id(version)?, wanted).await
+    let id = version_id(version)?;
+    // Logged first, because a delete can take effect after a timeout or a disconnect.
+    call.audit_object(
+        "s3.DeleteObject",
+        (bucket_name, key, version),
+        StatusCode::ACCEPTED,
+    );
+    delete_one(call, bucket, key, id, wanted).await
 }
 
 /// One after the other: each is a record of its own, and what became of each is told.
@@ -368,7 +374,7 @@ pub(super) async fn delete_many(
             modified: object.last_modified_time,
         };
         let (key, version) = (object.key.as_str(), object.version_id.as_deref());
-        let done = delete_named(call, key, version, wanted).await;
+        let done = delete_named(call, (input.bucket.as_str(), key, version), wanted).await;
         match done {
             Ok(_) if is_quiet => {}
             Ok(done) => {

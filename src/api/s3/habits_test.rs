@@ -161,3 +161,13 @@ async fn who_chooses_a_header_gets_it_or_hears_that_it_cannot_be_sent() {
     refused(&get("%E2%82%AC").await, 400, "InvalidArgument");
     refused(&get("a%0Ab").await, 400, "InvalidRequest");
 }
+
+#[tokio::test(start_paused = true)]
+async fn an_empty_upload_that_expects_continue_closes_its_connection() {
+    let client = Client::start().await;
+    let (expect, empty) = (("expect", "100-continue"), ("content-length", "0"));
+    for (headers, expected) in [(&[expect, empty][..], "close"), (&[empty], "")] {
+        let put = client.send("PUT /photos/k", headers, "").await.expect(200);
+        assert_eq!(put.header("connection"), expected);
+    }
+}

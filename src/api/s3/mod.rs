@@ -268,9 +268,20 @@ async fn finish(call: &Call, response: &mut Response<Body>) {
         headers.insert(header::CONTENT_TYPE, HeaderValue::from_static("application/xml"));
     }
     headers.insert("x-amz-request-id", id);
-    if is_unread {
+    if is_unread || skips_continue(&call.head.headers) {
         headers.insert(header::CONNECTION, HeaderValue::from_static("close"));
     }
+}
+
+/// Returns whether the client expects `100 Continue` for an empty body, which hyper never sends.
+///
+/// Many botocore releases then reuse the final status line for the next upload on the connection,
+/// and hang (boto/botocore#3755). Closing the connection resets that state.
+fn skips_continue(headers: &HeaderMap) -> bool {
+    headers.contains_key(header::EXPECT)
+        && headers
+            .get(header::CONTENT_LENGTH)
+            .is_some_and(|length| length == "0")
 }
 
 /// Makes a browser run a stored page in an opaque origin. A node cannot tell whether a proxy serves

@@ -176,6 +176,9 @@ async fn a_page_may_read_what_the_rules_of_the_bucket_let_it() {
     let other = [("origin", "https://b.example")];
     let got = client.send("GET /photos/k", &other, "").await.expect(200);
     assert_eq!(allowed(&got), "");
+    for response in [got, client.call("GET /photos/k").await] {
+        assert!(response.header("vary").starts_with("Origin"), "{response:?}");
+    }
     // The method counts that is named, if there is one.
     for (asked, expected) in [(&ask[..1], ""), (&ask[..2], "https://a.example")] {
         let other = client.send("DELETE /photos/k", asked, "").await;

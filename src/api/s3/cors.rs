@@ -19,6 +19,9 @@ use crate::model::limits;
 /// Rules above this size are parsed and matched only after other tasks have run.
 const THROTTLED_RULES_BYTES_MIN: usize = 4 * 1024;
 
+/// Request headers that determine the CORS headers of a response.
+const VARY: &str = "Origin, Access-Control-Request-Headers, Access-Control-Request-Method";
+
 /// What a page wants to do.
 struct Wanted<'a> {
     origin: &'a str,
@@ -82,8 +85,7 @@ fn tell(rule: &CORSRule, wanted: &Wanted<'_>, headers: &mut HeaderMap) {
             &exposed.join(", "),
         );
     }
-    let varying = "Origin, Access-Control-Request-Headers, Access-Control-Request-Method";
-    add(headers, header::VARY, varying);
+    headers.insert(header::VARY, HeaderValue::from_static(VARY));
 }
 
 impl Call {
@@ -170,6 +172,14 @@ pub(super) async fn preflight(call: &Call) -> Result<Response<Body>, S3Error> {
 
 /// Lets a page read the answer to its request, if a rule says so.
 pub(super) async fn allow(call: &Call, response: &mut Response<Body>) {
+    // A cache must not serve a response without CORS headers to an origin that a rule allows.
+    let has_rules = |bucket: Arc<Bucket>| bucket.documents.contains_key("cors");
+    if call.head.method.is_safe() && call.asked.get().is_some() && call.named_bucket().is_some_and(has_rules)
+    {
+        response
+            .headers_mut()
+            .insert(header::VARY, HeaderValue::from_static(VARY));
+    }
     // Most requests come from no page.
     let Some(origin) = call
         .said(header::ORIGIN)

@@ -307,10 +307,29 @@ fn names(head: &str) -> Option<(&str, &str)> {
         let is_it = name.eq_ignore_ascii_case("content-disposition");
         is_it.then(|| value.trim())
     })?;
-    let (name, rest) = described.strip_prefix("form-data; name=\"")?.split_once('"')?;
-    let file = rest.strip_prefix("; filename=\"").unwrap_or_default();
-    let file = file.split('"').next().unwrap_or_default();
+    let mut rest = described.strip_prefix("form-data")?;
+    let (mut name, mut file) = (None, "");
+    while let Some((parameter, value, after)) = next_parameter(rest) {
+        if parameter.eq_ignore_ascii_case("name") {
+            name = Some(value);
+        } else if parameter.eq_ignore_ascii_case("filename") {
+            file = value;
+        }
+        rest = after;
+    }
+    // `Fields::written` quotes the name, so a quote would make s3s read a different name.
+    let name = name.filter(|name| !name.contains('"'))?;
     Some((name, file.rsplit(['/', '\\']).next().unwrap_or_default()))
+}
+
+/// Parses a leading `; name=value` or `; name="value"`. Returns the name, the value and the rest.
+fn next_parameter(text: &str) -> Option<(&str, &str, &str)> {
+    let (name, rest) = text.trim_start().strip_prefix(';')?.split_once('=')?;
+    let (value, rest) = match rest.strip_prefix('"') {
+        Some(quoted) => quoted.split_once('"')?,
+        None => rest.split_at(rest.find(';').unwrap_or(rest.len())),
+    };
+    Some((name.trim(), value, rest))
 }
 
 /// The tags that an object is to have: those of a form are a document, and not as in the header of a PUT.
@@ -375,6 +394,20 @@ mod tests {
             ("no policy", false),
         ] {
             assert_eq!(is_wrongly_dated(&STANDARD.encode(policy)), expected, "{policy}");
+        }
+    }
+
+    #[test]
+    fn parameters_may_be_unquoted_and_in_any_order() {
+        for (parameters, expected) in [
+            ("; name=key", Some(("key", ""))),
+            ("; name=file; filename=a; filename*=utf-8''a", Some(("file", "a"))),
+            (r#";filename="a;name=b";name="file""#, Some(("file", "a;name=b"))),
+            (r#"; name=key"x"#, None),
+            ("; filename=a", None),
+        ] {
+            let head = format!("Content-Disposition: form-data{parameters}");
+            assert_eq!(names(&head), expected, "{head}");
         }
     }
 

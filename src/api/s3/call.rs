@@ -13,7 +13,7 @@ use s3s::{S3Error, S3ErrorCode};
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::api::Api;
-use crate::api::access::Caller;
+use crate::api::access::{Caller, Encrypted};
 use crate::api::body::RequestBody;
 use crate::api::s3::audit::Trail;
 use crate::api::s3::auth::Signer;
@@ -21,7 +21,7 @@ use crate::api::s3::body::SharedBody;
 use crate::api::s3::errors::{error, of_name, of_region};
 use crate::api::s3::forms::FormFields;
 use crate::api::s3::guard;
-use crate::api::s3::headers::join_repeated;
+use crate::api::s3::headers::{header_text, join_repeated};
 use crate::api::s3::permissions::Attempt;
 use crate::auth::temporary::TemporaryKey;
 use crate::context::admissions::Admission;
@@ -146,6 +146,14 @@ impl Call {
     pub(super) fn asked(&self) -> &Asked {
         let asked = self.asked.get();
         asked.expect("the library checks access before it calls an operation")
+    }
+
+    /// Returns the absolute URL of the request, without its query.
+    pub(super) fn url(&self) -> String {
+        let host = header_text(&self.head.headers, "host").unwrap_or_default();
+        let is_encrypted = self.head.extensions.get::<Encrypted>().is_some();
+        let scheme = if is_encrypted { "https" } else { "http" };
+        format!("{scheme}://{host}{}", self.head.uri.path())
     }
 
     /// Returns the destination for the bytes of a new object version.

@@ -5,16 +5,13 @@
 
 use std::sync::Arc;
 
-use axum::http::header;
 use s3s::dto::{Checksum, CompleteMultipartUploadInput, CompleteMultipartUploadOutput, CompletedPart, ETag};
 use s3s::{S3Error, S3ErrorCode, S3Response, S3Result};
 
-use crate::api::access::Encrypted;
 use crate::api::s3::call::{Call, OpenBucket, key};
 use crate::api::s3::checksums::{self, Algorithm, COMPOSITE, kept};
 use crate::api::s3::conditions::Conditions;
 use crate::api::s3::errors::{error, of_region};
-use crate::api::s3::headers::header_text;
 use crate::api::s3::multipart::{Begun, all_parts, bucket_of, row, rows, write_parts};
 use crate::api::s3::objects::{Written, write_version};
 use crate::api::s3::{acl, combined};
@@ -321,14 +318,10 @@ fn completed(
     version_id: Option<String>,
     sums: Checksum,
 ) -> S3Response<CompleteMultipartUploadOutput> {
-    let host = header_text(&call.head.headers, header::HOST);
-    let is_encrypted = call.head.extensions.get::<Encrypted>().is_some();
-    let scheme = if is_encrypted { "https" } else { "http" };
-    let location = format!("{scheme}://{}{}", host.unwrap_or_default(), call.head.uri.path());
     S3Response::new(CompleteMultipartUploadOutput {
         bucket: Some(input.bucket),
         key: Some(input.key),
-        location: Some(location),
+        location: Some(call.url()),
         e_tag: Some(ETag::Strong(etag)),
         version_id,
         checksum_crc32: sums.checksum_crc32,

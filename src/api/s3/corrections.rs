@@ -3,8 +3,11 @@
 use axum::body::{Body, to_bytes};
 use axum::http::{HeaderMap, HeaderValue, Response, StatusCode, header};
 use bytes::Bytes;
+use percent_encoding::utf8_percent_encode;
+use quick_xml::escape::escape;
 
 use crate::api::s3::call::Call;
+use crate::api::s3::listing::PLAIN;
 use crate::api::s3::sts;
 use crate::model::policy::Permission;
 
@@ -22,6 +25,13 @@ pub(super) async fn correct(call: &Call, response: &mut Response<Body>) -> Optio
     let status = response.status();
     if status == StatusCode::SEE_OTHER {
         quote_tag(response.headers_mut());
+    }
+    let location = form_location(call).filter(|_| status.is_success());
+    if let Some(url) = location
+        .as_deref()
+        .and_then(|url| HeaderValue::from_str(url).ok())
+    {
+        response.headers_mut().insert(header::LOCATION, url);
     }
     let is_refused = status.is_client_error() || status.is_server_error();
     let asked = call.asked.get().and_then(|asked| asked.context.permission);
@@ -43,7 +53,7 @@ pub(super) async fn correct(call: &Call, response: &mut Response<Body>) -> Optio
         Some(XmlBody(document)) => document,
         None => to_bytes(body, usize::MAX).await.unwrap_or_default(),
     };
-    if !is_refused && !tells_attributes && !document.contains(&b'\r') {
+    if !is_refused && !tells_attributes && location.is_none() && !document.contains(&b'\r') {
         *response.body_mut() = Body::from(document);
         return None;
     }
@@ -56,7 +66,9 @@ pub(super) async fn correct(call: &Call, response: &mut Response<Body>) -> Optio
         true if sts::is_asked(call) => sts::as_error(&document, status, &call.id),
         true => with_id(&document, &call.id),
         false if tells_attributes => without_quotes(&document),
-        false => document,
+        false => location
+            .and_then(|url| post_response(&document, &url))
+            .unwrap_or(document),
     };
     let code = corrected
         .split_once("<Code>")
@@ -64,6 +76,20 @@ pub(super) async fn correct(call: &Call, response: &mut Response<Body>) -> Optio
     let code = code.filter(|_| is_refused).map(|(code, _)| code.to_owned());
     *response.body_mut() = Body::from(corrected);
     code
+}
+
+/// Returns the URL of the object that a form uploads, or `None` if the request is not a form.
+fn form_location(call: &Call) -> Option<String> {
+    let key = utf8_percent_encode(call.form.get()?.get("key")?, PLAIN);
+    Some(format!("{}/{key}", call.url().trim_end_matches('/')))
+}
+
+/// Corrects a `PostResponse` document, in which s3s writes an unencoded path and an unquoted ETag.
+fn post_response(document: &str, url: &str) -> Option<String> {
+    let (start, rest) = document.split_once("<Location>")?;
+    let (_, rest) = rest.split_once("</Location>")?;
+    let rest = rest.replace("<ETag>", "<ETag>\"").replace("</ETag>", "\"</ETag>");
+    Some(format!("{start}<Location>{}</Location>{rest}", escape(url)))
 }
 
 fn is_unmet(document: &str) -> bool {

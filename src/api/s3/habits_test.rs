@@ -171,3 +171,18 @@ async fn an_empty_upload_that_expects_continue_closes_its_connection() {
         assert_eq!(put.header("connection"), expected);
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_form_upload_returns_the_url_of_its_object() {
+    let client = Client::start().await;
+    let post = async |status: &str| {
+        let headers = [("content-type", "multipart/form-data; boundary=x")];
+        let body = form(&[("key", "up/a #1"), ("success_action_status", status)], "hello");
+        client.send("POST /photos", &headers, body).await
+    };
+    let url = "http://a:9/photos/up/a%20%231";
+    assert_eq!(post("204").await.expect(204).header("location"), url);
+    let created = post("201").await.expect(201);
+    assert_eq!(texts(&created, "Location"), [url]);
+    assert_eq!(texts(&created, "ETag"), [created.header("etag")]);
+}

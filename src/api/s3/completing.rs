@@ -14,7 +14,7 @@ use crate::api::s3::conditions::Conditions;
 use crate::api::s3::errors::{error, of_region};
 use crate::api::s3::multipart::{Begun, all_parts, bucket_of, row, rows, write_parts};
 use crate::api::s3::objects::{Written, write_version};
-use crate::api::s3::{acl, combined};
+use crate::api::s3::{acl, combined, copy, lifecycle};
 use crate::context::errors::RegionError;
 use crate::context::views::{ObjectView, UploadPartView};
 use crate::model::ids::{Key, SubKey};
@@ -189,6 +189,8 @@ pub(super) async fn complete(
     let stored = joined.map_err(of_region)?;
     version.bytes = stored.bytes.clone();
     let (etag, sums) = (version.etag.clone(), checksums::shown(&version.checksums));
+    let object = (key.as_str(), version.size, &version.tags[..]);
+    let expiration = lifecycle::told(&bucket, object, copy::now(call));
     let mut rows = rows(&id, &parts)?.into_iter();
     let ending = Ending {
         id: &id,
@@ -210,7 +212,7 @@ pub(super) async fn complete(
         // What stays belongs to no upload any more, and goes when somebody tidies up.
         let _ = write_parts(call, &bucket, &key, Vec::new(), remove).await;
     }
-    Ok(completed(call, input, etag, version_id, sums))
+    Ok(completed(call, input, etag, version_id, sums, expiration))
 }
 
 /// An upload that is about to be completed or aborted.
@@ -317,6 +319,7 @@ fn completed(
     etag: String,
     version_id: Option<String>,
     sums: Checksum,
+    expiration: Option<String>,
 ) -> S3Response<CompleteMultipartUploadOutput> {
     S3Response::new(CompleteMultipartUploadOutput {
         bucket: Some(input.bucket),
@@ -324,6 +327,7 @@ fn completed(
         location: Some(call.url()),
         e_tag: Some(ETag::Strong(etag)),
         version_id,
+        expiration,
         checksum_crc32: sums.checksum_crc32,
         checksum_crc32c: sums.checksum_crc32c,
         checksum_crc64nvme: sums.checksum_crc64nvme,
@@ -372,7 +376,9 @@ async fn repeated(
     let sums = checksums::shown(&current.version.checksums);
     // As `write_version` tells it.
     let id = Some(current.id.to_string()).filter(|id| id != NULL_VERSION);
-    Ok(Some(completed(call, input, etag, id, sums)))
+    let object = (key.as_str(), current.version.size, &current.tags[..]);
+    let expiration = lifecycle::told(bucket, object, current.written.hlc.wall());
+    Ok(Some(completed(call, input, etag, id, sums, expiration)))
 }
 
 #[cfg(test)]

@@ -21,7 +21,7 @@ use crate::api::s3::errors::{error, not_implemented, of_name, of_region};
 use crate::api::s3::headers::{REDIRECT, copy_source, header_text, kept_headers, kept_metadata};
 use crate::api::s3::objects::write_version;
 use crate::api::s3::permissions::Attempt;
-use crate::api::s3::{acl, checksums, reading, tags};
+use crate::api::s3::{acl, checksums, lifecycle, reading, tags};
 use crate::context::views::ObjectView;
 use crate::model::hlc::WallTime;
 use crate::model::ids::{Key, SubKey};
@@ -298,6 +298,11 @@ pub(super) async fn copy(
     version.bytes = stored.bytes.clone();
     let sums = checksums::shown(&version.checksums);
     let etag = version.etag.clone();
+    let expiration = lifecycle::told(
+        &bucket,
+        (key.as_str(), version.size, &version.tags[..]),
+        now(call),
+    );
     let written = write_version(call, &bucket, &key, version, condition, None).await?;
     // Its bytes are pinned until the record refers to them.
     drop(stored);
@@ -313,6 +318,7 @@ pub(super) async fn copy(
             last_modified: Some(time(written.at)),
         }),
         copy_source_version_id: source.id(),
+        expiration,
         version_id: written.id,
         ..CopyObjectOutput::default()
     }))

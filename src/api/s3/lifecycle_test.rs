@@ -266,7 +266,17 @@ async fn clients_are_told_when_an_object_ends() {
         let put = client.put(&format!("PUT /photos/{key}"), "hello").await;
         let head = client.call(&format!("HEAD /photos/{key}")).await.expect(200);
         let got = client.call(&format!("GET /photos/{key}")).await.expect(200);
-        for answer in [put, head, got] {
+        let path = format!("/photos/{key}");
+        let source = [("x-amz-copy-source", path.as_str())];
+        let copied = client.send(&format!("PUT {path}-copy"), &source, "").await;
+        let created = client.call(&format!("POST {path}?uploads")).await;
+        let upload = format!("{path}?uploadId={}", texts(&created, "UploadId")[0]);
+        let part = client.put(&format!("PUT {upload}&partNumber=1"), "hello").await;
+        let part = format!("<PartNumber>1</PartNumber><ETag>{}</ETag>", part.header("etag"));
+        let parts = format!("<CompleteMultipartUpload><Part>{part}</Part></CompleteMultipartUpload>");
+        let completed = client.put(&format!("POST {upload}"), parts.clone()).await;
+        let retried = client.put(&format!("POST {upload}"), parts).await;
+        for answer in [put, head, got, copied, completed, retried] {
             assert_eq!(answer.header("x-amz-expiration"), told, "{answer:?}");
         }
     }

@@ -19,7 +19,7 @@ use crate::model::limits;
 use crate::model::trace::{TraceContext, TraceId};
 use crate::ports::clock::Clock as _;
 
-/// The outcome recorded when a client disconnects during authentication, as in nginx.
+/// The outcome recorded when a client disconnects before the response, as in nginx.
 const DISCONNECTED: u16 = 499;
 
 /// A request that is logged.
@@ -168,9 +168,16 @@ impl Audited {
         }
     }
 
-    /// Records that the client disconnected before authentication finished.
+    /// Records that the client disconnected before the response. The request may still take effect.
     pub(crate) fn disconnected(self, api: &Api) {
-        self.log_throttled(api, DISCONNECTED);
+        match (self.is_begun, self.is_change) {
+            // The log already has the `requested` line.
+            (true, true) => {}
+            (true, false) => self
+                .log
+                .note(api.region.context().clock.now(), self.call, DISCONNECTED),
+            (false, _) => self.log_throttled(api, DISCONNECTED),
+        }
     }
 
     fn log_throttled(self, api: &Api, status: u16) {
@@ -199,8 +206,8 @@ impl Audited {
 
 /// The audit state of one request to the record or cluster API.
 ///
-/// A wrong secret is answered only after a delay, so a client could hide its guesses by
-/// disconnecting early. Dropping the trail during authentication therefore logs the attempt.
+/// A client could hide a write or a guessed secret by disconnecting before the response. Dropping
+/// an unfinished trail therefore logs the request.
 pub(crate) struct Trail<'a> {
     api: &'a Api,
     found: Option<Found<'a>>,
@@ -276,9 +283,11 @@ impl<'a> Trail<'a> {
 
 impl Drop for Trail<'_> {
     fn drop(&mut self) {
-        if self.is_authenticating
-            && let Some(audited) = self.describe(true)
-        {
+        let audited = match self.is_authenticating {
+            true => self.describe(true),
+            false => self.audited.take(),
+        };
+        if let Some(audited) = audited {
             audited.disconnected(self.api);
         }
     }

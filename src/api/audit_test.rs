@@ -3,6 +3,8 @@
 use std::path::Path;
 use std::sync::Arc;
 
+use axum::body::Body;
+use bytes::Bytes;
 use serde_json::Value;
 
 use crate::api::access_test::{Guarded, id_of};
@@ -258,4 +260,31 @@ async fn all_forwarded_for_lines_are_logged() {
         .expect(200);
     let logged = field(&lines(data.path(), &log).await[0], "forwarded_for");
     assert!(logged.ends_with("1, 10.0.0.7"), "{logged}");
+}
+
+/// Sends a request with a body that never arrives, and drops the request once the body is polled.
+pub(super) async fn disconnect_during_body<F: Future>(send: impl FnOnce(Body) -> F) {
+    let (notify, polled) = tokio::sync::oneshot::channel();
+    let body = Body::from_stream(futures_util::stream::once(async move {
+        let _ = notify.send(());
+        std::future::pending::<std::io::Result<Bytes>>().await
+    }));
+    tokio::select! {
+        _ = Box::pin(send(body)) => panic!("the request finished without its body"),
+        _ = polled => {}
+    }
+}
+
+#[tokio::test]
+async fn a_write_is_audited_when_its_client_disconnects() {
+    let data = tempfile::tempdir().unwrap();
+    let (server, log) = start(data.path()).await;
+    let options = AuditOptions {
+        data: true,
+        ..AuditOptions::default()
+    };
+    log.configure(&options, None);
+    disconnect_during_body(|body| server.body("PUT /v1/data/shop/registers/k", body)).await;
+    let logged = lines(data.path(), &log).await;
+    assert_eq!(told(logged.last().unwrap()), "register.put shop/k 499");
 }

@@ -147,12 +147,13 @@ impl Call {
 }
 
 impl Drop for Call {
-    /// Logs a client that disconnected while its access key was being looked up.
+    /// Logs a request whose client disconnected before the response.
     fn drop(&mut self) {
         let trail = std::mem::take(self.trail.get_mut());
-        if trail.claimed_key.is_some()
+        if let Some(audited) = trail.audited {
+            audited.disconnected(&self.api);
+        } else if trail.claimed_key.is_some()
             && trail.identified.is_none()
-            && trail.audited.is_none()
             && let Some(audited) = self.unauthenticated(trail.claimed_key)
         {
             audited.disconnected(&self.api);

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use serde_json::{Value, json};
 
-use crate::api::audit_test;
+use crate::api::audit_test::{self, disconnect_during_body};
 use crate::api::s3::client_test::{Client, form};
 use crate::auth::audit::AuditLog;
 use crate::config::options::AuditOptions;
@@ -49,5 +49,15 @@ async fn objects_that_are_not_in_the_request_path_are_audited() {
         json!(["s3.DeleteObject", "photos/up%2Fa", "202"]),
         json!(["s3.DeleteObject", "photos/b", "202"]),
     ];
+    assert_eq!(key_lines(data.path(), &log).await, expected);
+}
+
+#[tokio::test]
+async fn an_upload_is_audited_when_its_client_disconnects() {
+    let data = tempfile::tempdir().unwrap();
+    let (client, log) = start(data.path()).await;
+    let headers = [("content-length", "5")];
+    disconnect_during_body(|body| client.send("PUT /photos/k", &headers, body)).await;
+    let expected = [json!(["s3.PutObject", "photos/k", "499"])];
     assert_eq!(key_lines(data.path(), &log).await, expected);
 }

@@ -18,7 +18,7 @@ use crate::api::s3::checksums::{Expected, Sums, check_length};
 use crate::api::s3::errors::{error, of_name, of_problem, of_region};
 use crate::api::s3::headers::header_text;
 use crate::api::s3::permissions::{Attempt, permission, set_upload_values};
-use crate::api::s3::{guard, rewriting, tags};
+use crate::api::s3::{documents, guard, rewriting, tags};
 use crate::api::server;
 use crate::auth::audit::Call as AuditedCall;
 use crate::context::admissions::Admission;
@@ -524,6 +524,14 @@ async fn check_document(
         readable.len() + decoded.as_ref().map_or(0, Bytes::len) + elements * limits::S3_ELEMENT_BYTES;
     if parsed_bytes > 0 {
         admission.count_body(parsed_bytes).map_err(of_region)?;
+    }
+    if operation == "CreateBucket" {
+        let text = if readable.is_empty() {
+            document.unwrap_or_default()
+        } else {
+            readable.as_str()
+        };
+        documents::read_initial_tags(call, text)?;
     }
     // s3s cannot parse a framed document. It verifies the chunk signatures in `rewriting`.
     Ok((!readable.is_empty()).then(|| Bytes::from(readable)).or(decoded))

@@ -18,7 +18,7 @@ use crate::api::s3::errors::{error, not_implemented, of_name, of_region};
 use crate::auth::STRANGER_ID;
 use crate::context::errors::RegionError;
 use crate::model::access::Principal;
-use crate::model::bucket::{ACL, Bucket, BucketChange, Versioning};
+use crate::model::bucket::{ACL, Bucket, BucketChange, TAGS, Versioning};
 use crate::model::ids::{Namespace, RegionId};
 use crate::model::limits;
 use crate::model::namespace::NamespaceChange;
@@ -106,6 +106,23 @@ fn location_constraint(configuration: Option<CreateBucketConfiguration>) -> Resu
     Ok(location)
 }
 
+/// Returns the location and the tags of a new bucket. Tags require `s3:PutBucketTagging`.
+fn initial_documents(
+    call: &Call,
+    name: &Namespace,
+    location: Option<&str>,
+) -> Result<BTreeMap<String, String>, S3Error> {
+    let mut documents = BTreeMap::new();
+    if let Some(location) = location {
+        documents.insert(LOCATION.to_owned(), location.to_owned());
+    }
+    if let Some(tags) = call.bucket_tags.get() {
+        call.require(Permission::PutBucketTagging, (name, None), &call.asked().context)?;
+        documents.insert(TAGS.to_owned(), tags.clone());
+    }
+    Ok(documents)
+}
+
 pub(super) async fn create(
     call: &Call,
     input: CreateBucketInput,
@@ -121,16 +138,13 @@ pub(super) async fn create(
         .and_then(|location| location.parse::<RegionId>().ok());
     let is_known = |named: &RegionId| *named == region.region() || region.context().peer(named).is_some();
     let home = named.filter(is_known).unwrap_or(region.region());
-    let documents = location
-        .iter()
-        .map(|location| (LOCATION.to_owned(), location.clone()));
     let mut bucket = Bucket {
         id: region.context().entropy.next_u64(),
         changes: 0,
         created: region.context().clock.now(),
         versioning: Versioning::Off,
         owner: owner_of(caller.principal),
-        documents: documents.collect(),
+        documents: initial_documents(call, &name, location.as_deref())?,
     };
     acl::begin(call, (&name, &mut bucket), input.object_ownership.as_ref())?;
     // Of a namespace that has a home it stays.

@@ -71,6 +71,8 @@ pub(super) struct Call {
     pub(super) asked: OnceLock<Asked>,
     /// What the library gets in place of the document of the request, which it cannot read as it is: see `rewriting`.
     pub(super) document: OnceLock<Bytes>,
+    /// The tags of a CreateBucket request as a `Tagging` document. s3s does not parse them.
+    pub(super) bucket_tags: OnceLock<String>,
     pub(super) trail: Mutex<Trail>,
     /// Shared by all access checks of the request, including those for each key of a bulk delete.
     pub(super) policy_budget: PolicyBudget,
@@ -136,6 +138,7 @@ impl Call {
             form: OnceLock::new(),
             asked: OnceLock::new(),
             document: OnceLock::new(),
+            bucket_tags: OnceLock::new(),
             trail: Mutex::default(),
             policy_budget: PolicyBudget::default(),
             recheck_budget: PolicyBudget::default(),

@@ -8,7 +8,7 @@ use s3s::dto::{
     BucketLifecycleConfiguration, CORSConfiguration, GetBucketCorsOutput,
     GetBucketLifecycleConfigurationOutput, GetBucketPolicyOutput, GetBucketPolicyStatusOutput,
     GetBucketTaggingOutput, PolicyStatus, PutBucketLifecycleConfigurationInput,
-    PutBucketLifecycleConfigurationOutput, Tagging, TransitionDefaultMinimumObjectSize,
+    PutBucketLifecycleConfigurationOutput, Tag, Tagging, TransitionDefaultMinimumObjectSize,
 };
 use s3s::xml::{Deserialize, Deserializer, Serialize, Serializer};
 use s3s::{S3Error, S3ErrorCode, S3Response, S3Result};
@@ -203,6 +203,24 @@ pub(super) async fn set_tagging<T: Default>(call: &Call, tagging: Tagging) -> S3
     call.set_document(Document::Tags, Some(written(&tagging)?))
         .await?;
     Ok(S3Response::new(T::default()))
+}
+
+/// Stores the tags of a `CreateBucketConfiguration` document in [`Call::bucket_tags`].
+///
+/// # Errors
+/// 400 for malformed or invalid tags.
+pub(super) fn read_initial_tags(call: &Call, configuration: &str) -> Result<(), S3Error> {
+    let Some(start) = configuration.find("<Tags>") else {
+        return Ok(());
+    };
+    let mut xml = Deserializer::new(&configuration.as_bytes()[start..]);
+    let tag_set = xml.named_element("Tags", |xml| xml.list_content::<Tag>("Tag"));
+    let tag_set = tag_set.map_err(|_| error(S3ErrorCode::MalformedXML, "the Tags element is malformed"))?;
+    if !tags::checked(tag_set.clone(), tags::BUCKET_TAGS_MAX)?.is_empty() {
+        // The document of a request is checked only once.
+        let _ = call.bucket_tags.set(written(&Tagging { tag_set })?);
+    }
+    Ok(())
 }
 
 pub(super) async fn bucket_policy(call: &Call) -> S3Result<S3Response<GetBucketPolicyOutput>> {

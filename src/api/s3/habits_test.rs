@@ -186,3 +186,17 @@ async fn a_form_upload_returns_the_url_of_its_object() {
     assert_eq!(texts(&created, "Location"), [url]);
     assert_eq!(texts(&created, "ETag"), [created.header("etag")]);
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_bucket_can_be_created_with_tags() {
+    let client = Client::start().await;
+    let body = |count: usize| {
+        let tags = "<Tag><Key>team</Key><Value>web</Value></Tag>".repeat(count);
+        format!("<CreateBucketConfiguration><Tags>{tags}</Tags></CreateBucketConfiguration>")
+    };
+    refused(&client.send("PUT /music", &[], body(2)).await, 400, "InvalidTag");
+    client.put("PUT /music", body(1)).await;
+    assert_eq!(texts(&client.call("GET /music?tagging").await, "Value"), ["web"]);
+    client.put("PUT /films", body(0)).await;
+    refused(&client.call("GET /films?tagging").await, 404, "NoSuchTagSet");
+}

@@ -45,6 +45,7 @@ use crate::model::ids::{NodeId, RegionId};
 use crate::model::namespace::NamespaceChange;
 use crate::model::partition_set::PartitionScope;
 use crate::model::raft::RaftIndex;
+use crate::model::record::RecordType;
 use crate::model::request::{Action, Query, Request, Transaction};
 use crate::model::rows::Row;
 use crate::model::session::{Consistency, SessionToken};
@@ -222,6 +223,12 @@ impl Execution<'_> {
                     let answer = match &self.request.action {
                         Action::Write(transaction) => self.write(transaction, guard.reliance()).await,
                         Action::Get(id) => {
+                            // Throttle before reading, so that waiting requests hold no siblings.
+                            if id.record.record_type == RecordType::Register
+                                && self.policy() != ConflictPolicy::Lww
+                            {
+                                self.admission.throttle().await;
+                            }
                             let (store, partition) = (context.store.as_ref(), self.scope.only());
                             let row = StoredRows { store, partition }.row(id);
                             let row = row.map(|row| row.unwrap_or_else(|| Row::empty(id.record.record_type)));

@@ -66,6 +66,14 @@ pub const COMMIT_CHANGES_MAX: usize = 1024;
 /// A commit is the unit of every queue and frame, so this bounds them.
 pub const COMMIT_BYTES_MAX: usize = 4 * 1024 * 1024;
 
+/// Maximum stored bytes of the rows that one transaction touches, unless it touches only one row.
+/// Four times [`COMMIT_BYTES_MAX`], so a batch can replace what several regions wrote concurrently.
+pub const TRANSACTION_READ_BYTES_MAX: usize = 4 * COMMIT_BYTES_MAX;
+
+/// Stored bytes that an entry reads before further transactions and commits wait for the next
+/// entry. The rows stay in memory until the entry is built.
+pub const ENTRY_READ_BUDGET_BYTES: usize = TRANSACTION_READ_BYTES_MAX;
+
 /// `Idempotency-Key`, by the HTTP contract: a UUID has 36.
 pub const IDEMPOTENCY_KEY_BYTES_MAX: usize = 128;
 /// How long the outcome of a request with an idempotency key is remembered, by the HTTP contract: a day.

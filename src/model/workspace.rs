@@ -6,6 +6,7 @@
 
 mod objects;
 mod preparation;
+mod read_limits;
 
 use std::collections::BTreeMap;
 
@@ -155,6 +156,8 @@ pub struct Workspace<'a, S> {
     overlay: Overlay,
     /// None while no batch is being made.
     undo: Option<UndoLog>,
+    /// Total [`Row::stored_bytes`] of the rows loaded into the overlay.
+    read_bytes: usize,
 }
 
 /// After an error the overlay is spoilt and must be dropped.
@@ -164,6 +167,7 @@ impl<'a, S: RowSource> Workspace<'a, S> {
             source,
             overlay: Overlay::default(),
             undo: None,
+            read_bytes: 0,
         }
     }
 
@@ -184,6 +188,7 @@ impl<'a, S: RowSource> Workspace<'a, S> {
     fn exchange(&mut self, id: &RowId) -> Result<&mut Exchange<Row>, S::Error> {
         if !self.overlay.rows.contains_key(id) {
             let before = self.source.row(id)?;
+            self.read_bytes += before.as_ref().map_or(0, Row::stored_bytes);
             let after = before.clone();
             self.overlay.rows.insert(id.clone(), Exchange { before, after });
         }

@@ -113,7 +113,7 @@ pub(super) struct PartitionEngine {
     pub(super) is_whole: bool,
     /// The region has what the others had when it began.
     pub(super) is_filled: bool,
-    /// Writes that were ever taken from `pending`.
+    /// Position of the front of `pending` in the sequence of all writes.
     pub(super) begun: u64,
     /// Who waits until so many writes were begun, and none of them is without outcome.
     pub(super) drained: Vec<(u64, oneshot::Sender<Drained>)>,
@@ -269,7 +269,10 @@ impl PartitionEngine {
         waiting: &mut Waiting,
     ) -> Result<usize, EntryError> {
         let (mut changes, mut bytes) = (0, 0);
-        while changes < limits::COMMIT_CHANGES_MAX && bytes < limits::COMMIT_BYTES_MAX / 2 {
+        while changes < limits::COMMIT_CHANGES_MAX
+            && bytes < limits::COMMIT_BYTES_MAX / 2
+            && !builder.is_read_budget_spent()
+        {
             match self.inbox.take_next(&builder.state().vector) {
                 None => break,
                 Some(Taken::Refused(refusal, source)) => {
@@ -298,13 +301,16 @@ impl PartitionEngine {
         now: WallTime,
     ) -> Result<(), EntryError> {
         let (mut changes, mut bytes) = (0, commit_bytes);
+        let begun_before = self.begun;
         while self.context.name.is_confirmed()
             && let Some(next) = self.pending.front()
         {
             changes += next.transaction.changes_max();
             bytes += next.transaction.size_bytes();
             // The first one fits where no commits are: the API has bounded it.
-            let is_over = changes > limits::COMMIT_CHANGES_MAX || bytes > limits::COMMIT_BYTES_MAX;
+            let is_over = changes > limits::COMMIT_CHANGES_MAX
+                || bytes > limits::COMMIT_BYTES_MAX
+                || builder.is_read_budget_spent();
             let is_first = waiting.writes.is_empty();
             if is_over && (!is_first || commit_bytes > 0) {
                 self.is_write_due = is_first;
@@ -340,7 +346,26 @@ impl PartitionEngine {
             .map(|transaction| transaction.changes_max())
             .sum();
         let hlc = self.context.hybrid_clock.stamp(now, changes_max.max(1) as u64);
-        builder.add_writes(self.replica(), hlc, now, transactions)
+        builder.add_writes(self.replica(), hlc, now, transactions)?;
+        self.requeue_writes(waiting, builder.result_count(), begun_before);
+        Ok(())
+    }
+
+    /// Moves all but the first `executed` writes of an entry back to the front of the queue.
+    fn requeue_writes(&mut self, waiting: &mut Waiting, executed: usize, begun_before: u64) {
+        if executed == waiting.writes.len() {
+            return;
+        }
+        for write in waiting.writes.drain(executed..).rev() {
+            self.pending.push_front(write);
+        }
+        // Writes that `take_writes` discarded must not count, or a drain could finish before a
+        // requeued write. Drain targets may include discarded writes, so cap the targets.
+        self.begun = begun_before + executed as u64;
+        let queue_end = self.begun + self.pending.len() as u64;
+        for (target, _) in &mut self.drained {
+            *target = queue_end.min(*target);
+        }
     }
 
     /// What clients write must not add to namespaces that have used up their quotas. Commits of other regions may: all have to come to the

@@ -8,10 +8,10 @@ use super::*;
 use crate::context::new_references::NewReferences;
 use crate::model::change::{Change, Commit, ConflictPolicy, Content, Delta, EncodedCommit, Replaces};
 use crate::model::hlc::Hlc;
-use crate::model::ids::Key;
+use crate::model::ids::{Key, SubKey};
 use crate::model::placement::partition_of;
 use crate::model::record::{RecordId, RecordType};
-use crate::model::request::{Operation, Precondition, Transaction, WriteRequest};
+use crate::model::request::{Operation, Precondition, Transaction, WriteRefusal, WriteRequest};
 use crate::model::vector::VersionVector;
 use crate::partition::message::Origin;
 use crate::replication::kit_test::{P, TestNode, dot};
@@ -161,4 +161,80 @@ async fn a_write_that_was_refused_leaves_nothing_to_find_out_and_one_that_may_be
         detail: String::new(),
     });
     assert_eq!((is_unknown(&failed), news), (true, Some(NewReferences::Unknown)));
+}
+
+/// Number of maximum-size map fields that exceeds both read limits.
+const LARGE_FIELDS: usize = limits::TRANSACTION_READ_BYTES_MAX / limits::VALUE_BYTES_MAX + 2;
+
+fn field(number: usize) -> SubKey {
+    SubKey::new(&format!("f{number}")).unwrap()
+}
+
+fn submit_operation(engine: &mut PartitionEngine, operation: Operation) -> Answer {
+    let (mut write, response) = pending_write(&engine.context, &record_of(&engine.context), 1);
+    write.transaction.writes[0].operation = operation;
+    engine.pending.push_back(write);
+    response
+}
+
+fn submit_removal(engine: &mut PartitionEngine, fields: impl IntoIterator<Item = usize>) -> Answer {
+    let (set, remove) = (Vec::new(), fields.into_iter().map(field).collect());
+    submit_operation(engine, Operation::UpdateMap { set, remove })
+}
+
+fn run_entry(engine: &mut PartitionEngine) {
+    let now = engine.context.clock.now();
+    if let Command::Write(writes, _) = engine.next(now) {
+        engine.context.store.write(&[writes], Durability::Synced).unwrap();
+        engine.written(Ok(()));
+    }
+}
+
+async fn engine_with_large_map() -> PartitionEngine {
+    let context = TestNode::start(1, &[]).await.context;
+    let mut engine = PartitionEngine::load(context, P).unwrap();
+    let value = bytes::Bytes::from(format!("\"{}\"", "x".repeat(limits::VALUE_BYTES_MAX - 2)));
+    for number in 0..LARGE_FIELDS {
+        let (set, remove) = (vec![(field(number), value.clone())], Vec::new());
+        let _response = submit_operation(&mut engine, Operation::UpdateMap { set, remove });
+        run_entry(&mut engine);
+    }
+    engine
+}
+
+#[tokio::test]
+async fn a_transaction_over_the_read_limit_is_rejected() {
+    let mut engine = engine_with_large_map().await;
+    let before = engine.digest.clone();
+    let mut response = submit_removal(&mut engine, 0..LARGE_FIELDS);
+    run_entry(&mut engine);
+    let rejected = response.try_recv().unwrap().unwrap().outcome.unwrap_err();
+    assert!(rejected.refusal == WriteRefusal::ReadLimitExceeded && engine.digest == before);
+
+    // A row counts once, however often the transaction names it.
+    let mut response = submit_removal(&mut engine, [0, 1].repeat(LARGE_FIELDS));
+    run_entry(&mut engine);
+    assert!(response.try_recv().unwrap().unwrap().outcome.is_ok());
+}
+
+#[tokio::test]
+async fn writes_beyond_the_read_budget_wait_for_the_next_entry_and_delay_a_drain() {
+    let mut engine = engine_with_large_map().await;
+    let responses: Vec<_> = (0..LARGE_FIELDS)
+        .map(|number| submit_removal(&mut engine, [number]))
+        .collect();
+    let (done, mut drained) = oneshot::channel();
+    engine.drain(done);
+    // Canceled writes must not count in place of the two requeued writes.
+    for _ in 0..2 {
+        drop(submit_removal(&mut engine, [0]));
+    }
+    run_entry(&mut engine);
+    assert_eq!(engine.pending.len(), 2);
+    assert!(drained.try_recv().is_err());
+    run_entry(&mut engine);
+    assert!(drained.try_recv().is_ok());
+    for mut response in responses {
+        assert!(response.try_recv().unwrap().unwrap().outcome.is_ok());
+    }
 }

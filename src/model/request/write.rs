@@ -8,6 +8,7 @@ use crate::model::bucket::BucketRevision;
 use crate::model::change::ConflictPolicy;
 use crate::model::idempotency::Idempotency;
 use crate::model::ids::{Key, Namespace};
+use crate::model::limits;
 use crate::model::policy::Permission;
 use crate::model::record::{RecordId, RowId, Version};
 use crate::model::rows::Operation;
@@ -261,6 +262,12 @@ pub enum WriteRefusal {
         /// How many.
         count: usize,
     },
+    /// The transaction exceeds [`limits::TRANSACTION_READ_BYTES_MAX`].
+    #[error(
+        "the registers and map fields that this request touches store more than {} bytes: split it into requests with fewer keys or fields",
+        limits::TRANSACTION_READ_BYTES_MAX
+    )]
+    ReadLimitExceeded,
 }
 
 /// Why a transaction was not made: one of its writes was refused, and so all of them.

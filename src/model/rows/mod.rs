@@ -288,6 +288,19 @@ impl Row {
         let size = self.rules().size_bytes().unwrap_or(0);
         size.saturating_add(name_bytes(id) + self.rules().overhead_bytes())
     }
+
+    /// Returns the approximate stored size of the row, excluding its key and any object chunks.
+    #[must_use]
+    pub fn stored_bytes(&self) -> usize {
+        match self {
+            Self::Object(row) => row.versions().iter().map(|put| put.value.size_bytes()).sum(),
+            Self::Upload(row) => row.versions().iter().map(|put| put.value.size_bytes()).sum(),
+            _ => {
+                let bytes = self.rules().size_bytes().unwrap_or(0) + self.rules().overhead_bytes();
+                usize::try_from(bytes).unwrap_or(usize::MAX)
+            }
+        }
+    }
 }
 
 fn name_bytes(id: &RowId) -> u64 {

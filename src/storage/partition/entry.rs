@@ -19,7 +19,7 @@ use crate::model::partition::{CommitRefusal, PartitionState};
 use crate::model::record::{RecordId, RowId};
 use crate::model::repair::{Repair, RowRepair};
 use crate::model::replication::retention::Cut;
-use crate::model::request::{BatchRefusal, Transaction};
+use crate::model::request::{BatchRefusal, Transaction, WriteRefusal};
 use crate::model::rows::{JoinedVectors, Resolved, Row};
 use crate::model::usage::{NamespaceUsage, Quota, Usage, UsedUp};
 use crate::model::workspace::{ApplyError, Preparation, Workspace};
@@ -119,6 +119,16 @@ impl<'a> EntryBuilder<'a> {
         &self.state
     }
 
+    /// Returns whether further transactions and commits should wait for the next entry.
+    pub fn is_read_budget_spent(&self) -> bool {
+        self.workspace.is_read_budget_spent()
+    }
+
+    /// Returns the number of transactions that [`Self::add_writes`] has executed or rejected.
+    pub fn result_count(&self) -> usize {
+        self.results.len()
+    }
+
     /// Applies a commit that was made elsewhere, and logs it as it came.
     pub fn add_commit(&mut self, commit: EncodedCommit) -> Result<(), EntryError> {
         self.workspace.apply(&commit.commit)?;
@@ -165,6 +175,9 @@ impl<'a> EntryBuilder<'a> {
     }
 
     /// Turns transactions into one commit of `origin`, with stamps from `hlc` on.
+    ///
+    /// Stops after the transaction that spends the read budget. The caller must requeue the
+    /// transactions beyond [`Self::result_count`].
     pub fn add_writes<'s>(
         &mut self,
         origin: ReplicaId,
@@ -180,6 +193,9 @@ impl<'a> EntryBuilder<'a> {
         for transaction in transactions {
             let result = self.add_write(&mut preparation, transaction, now)?;
             self.results.push(result);
+            if self.is_read_budget_spent() {
+                break;
+            }
         }
         match preparation.finish() {
             Some(commit) => Ok(self.log(commit.into())?),
@@ -210,6 +226,12 @@ impl<'a> EntryBuilder<'a> {
             if all.is_full_for(&own) {
                 return Ok(Err(NotDecided::Full(own)));
             }
+        }
+        // Like every 413, this rejection is not stored under the idempotency key.
+        if let Some(position) = self.workspace.find_write_over_read_limit(&transaction.writes)? {
+            let refusal = WriteRefusal::ReadLimitExceeded;
+            let (outcome, is_repeat) = (Err(BatchRefusal { position, refusal }), false);
+            return Ok(Ok(WriteResult { outcome, is_repeat }));
         }
         let outcome = match self.execute(preparation, transaction)? {
             Ok(outcome) => outcome,
@@ -300,6 +322,7 @@ impl<'a> EntryBuilder<'a> {
         let bytes: usize = commits.map(|commit| commit.bytes.len()).sum();
         bytes <= limits::APPLIED_TOGETHER_BYTES_MAX
             && next.has_only_commits()
+            && !self.is_read_budget_spent()
             && !self.workspace.has_losers_or_chunks()
     }
 

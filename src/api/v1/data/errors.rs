@@ -8,6 +8,7 @@ use crate::api::problem::{Code, Problem};
 use crate::api::redact::internal_details;
 use crate::api::v1::data::preconditions;
 use crate::context::errors::{Committed, RegionError};
+use crate::model::limits;
 use crate::model::request::WriteRefusal;
 
 /// What a client is told of a region's error.
@@ -82,6 +83,8 @@ pub(crate) fn refused(refusal: &WriteRefusal) -> Problem {
         WriteRefusal::PreconditionFailed { current } => {
             precondition_failed(current.as_deref(), refusal.to_string())
         }
+        WriteRefusal::ReadLimitExceeded => Problem::new(Code::TooLarge, refusal.to_string())
+            .with("limit_bytes", limits::TRANSACTION_READ_BYTES_MAX.into()),
         WriteRefusal::CounterOverflow(_) | WriteRefusal::TooManySiblings { .. } => {
             Problem::new(Code::Conflict, refusal.to_string())
         }

@@ -1,0 +1,59 @@
+//! Limits on the stored bytes that a transaction or an entry reads. Applying a commit never fails
+//! because of these limits.
+
+use std::collections::BTreeSet;
+
+use crate::model::limits;
+use crate::model::record::RowId;
+use crate::model::request::{Operation, WriteRequest};
+use crate::model::rows::Row;
+use crate::model::workspace::{RowSource, Workspace};
+
+impl<S: RowSource> Workspace<'_, S> {
+    /// Returns whether the loaded rows have reached [`limits::ENTRY_READ_BUDGET_BYTES`].
+    pub fn is_read_budget_spent(&self) -> bool {
+        self.read_bytes >= limits::ENTRY_READ_BUDGET_BYTES
+    }
+
+    /// Loads the rows of a transaction until they exceed [`limits::TRANSACTION_READ_BYTES_MAX`],
+    /// and returns the position of the write that exceeded the limit. A single row always passes.
+    ///
+    /// Rows that are already loaded count too, so the result does not depend on which other
+    /// transactions share the entry.
+    ///
+    /// # Errors
+    /// Fails if a row cannot be read.
+    pub fn find_write_over_read_limit(&mut self, writes: &[WriteRequest]) -> Result<Option<usize>, S::Error> {
+        if matches!(writes, [only] if only.operation.changes_max() <= 1) {
+            return Ok(None);
+        }
+        let (mut counted, mut bytes) = (BTreeSet::new(), 0);
+        for (position, write) in writes.iter().enumerate() {
+            for id in limited_rows(write) {
+                let row_bytes = self.exchange(&id)?.before.as_ref().map_or(0, Row::stored_bytes);
+                if counted.insert(id) {
+                    bytes += row_bytes;
+                }
+                if bytes > limits::TRANSACTION_READ_BYTES_MAX && counted.len() > 1 {
+                    return Ok(Some(position));
+                }
+            }
+        }
+        Ok(None)
+    }
+}
+
+/// Returns the registers and map fields that a write touches. Other rows are exempt: counters,
+/// flags and set members are small, and clients cannot split object or upload operations.
+fn limited_rows(write: &WriteRequest) -> Vec<RowId> {
+    match &write.operation {
+        Operation::PutRegister { .. } | Operation::DeleteRegister { .. } => vec![write.record().row()],
+        Operation::UpdateMap { set, remove } => {
+            let fields = set.iter().map(|(field, _)| field).chain(remove);
+            fields
+                .map(|field| write.record().sub_row(field.clone()))
+                .collect()
+        }
+        _ => Vec::new(),
+    }
+}

@@ -11,6 +11,7 @@ use crate::context::counts::Counter;
 use crate::context::errors::RegionError;
 use crate::context::pools::{Budget, Permit, Queue, Share, ShareKind};
 use crate::context::tracer::WriteTrace;
+use crate::model::tick::Tick;
 
 /// Why a request was not admitted, or not answered.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -211,6 +212,28 @@ impl Admission {
         if let Some(share) = &self.place.share {
             // Boxed to keep the futures of ordinary requests small.
             Box::pin(share.throttle()).await;
+        }
+    }
+
+    /// Checks that the client may start another write.
+    ///
+    /// # Errors
+    /// [`RegionError::Overloaded`] if its recent writes have read too much stored data.
+    pub fn check_read_credit(&self, now: Tick) -> Result<(), RegionError> {
+        match &self.place.share {
+            Some(share) if !share.has_read_credit(now) => Err(RegionError::Overloaded(
+                "your writes have replaced or checked too much stored data in the last second; \
+                 retry in a second"
+                    .to_owned(),
+            )),
+            _ => Ok(()),
+        }
+    }
+
+    /// Charges the client for stored bytes that one of its writes has read.
+    pub fn charge_read_bytes(&self, bytes: usize, now: Tick) {
+        if let Some(share) = &self.place.share {
+            share.charge_read_bytes(bytes, now);
         }
     }
 

@@ -132,8 +132,26 @@ pub struct Share {
     queues: [Arc<Semaphore>; Queue::ALL.len()],
     /// Lets one request at a time through [`Self::throttle`].
     throttle: Semaphore,
-    /// Tick, in microseconds, at which all policy evaluation so far has been paid for.
-    policy_debt_until: AtomicU64,
+    policy_debt: Debt,
+    /// Stored bytes that this client's writes have read.
+    read_debt: Debt,
+}
+
+/// A token bucket for work whose cost is known only afterward. Holds the tick, in microseconds, at
+/// which all work so far has been paid for.
+#[derive(Debug, Default)]
+struct Debt(AtomicU64);
+
+impl Debt {
+    fn is_within(&self, burst_ms: u64, now: Tick) -> bool {
+        self.0.load(Ordering::Relaxed) <= now.as_micros() + burst_ms * 1000
+    }
+
+    fn add(&self, amount: u64, per_second: u64, now: Tick) {
+        self.0.fetch_max(now.as_micros(), Ordering::Relaxed);
+        self.0
+            .fetch_add(amount * 1_000_000 / per_second, Ordering::Relaxed);
+    }
 }
 
 impl Default for Share {
@@ -149,7 +167,8 @@ impl Share {
             budgets: Default::default(),
             queues: Queue::ALL.map(|queue| Arc::new(Semaphore::new(kind.of(queue.definition().1)))),
             throttle: Semaphore::new(1),
-            policy_debt_until: AtomicU64::new(0),
+            policy_debt: Debt::default(),
+            read_debt: Debt::default(),
         }
     }
 
@@ -223,15 +242,21 @@ impl Share {
 
     /// Returns whether this client may start another expensive policy evaluation.
     pub(super) fn has_policy_credit(&self, now: Tick) -> bool {
-        let debt_until = self.policy_debt_until.load(Ordering::Relaxed);
-        debt_until <= now.as_micros() + limits::POLICY_BURST_MS * 1000
+        self.policy_debt.is_within(limits::POLICY_BURST_MS, now)
     }
 
     pub(super) fn charge_policy_steps(&self, steps: u32, now: Tick) {
-        let micros = u64::from(steps) * 1_000_000 / limits::POLICY_STEPS_PER_SECOND;
-        self.policy_debt_until
-            .fetch_max(now.as_micros(), Ordering::Relaxed);
-        self.policy_debt_until.fetch_add(micros, Ordering::Relaxed);
+        self.policy_debt
+            .add(steps.into(), limits::POLICY_STEPS_PER_SECOND, now);
+    }
+
+    pub(super) fn has_read_credit(&self, now: Tick) -> bool {
+        self.read_debt.is_within(limits::WRITE_READ_BURST_MS, now)
+    }
+
+    pub(super) fn charge_read_bytes(&self, bytes: usize, now: Tick) {
+        self.read_debt
+            .add(bytes as u64, limits::WRITE_READ_BYTES_PER_SECOND, now);
     }
 }
 

@@ -74,6 +74,14 @@ pub const TRANSACTION_READ_BYTES_MAX: usize = 4 * COMMIT_BYTES_MAX;
 /// entry. The rows stay in memory until the entry is built.
 pub const ENTRY_READ_BUDGET_BYTES: usize = TRANSACTION_READ_BYTES_MAX;
 
+/// Stored bytes per second that one client's writes may read beyond their own size. Reading and
+/// decoding this much takes a fraction of a CPU core.
+pub const WRITE_READ_BYTES_PER_SECOND: u64 = 256 * 1024 * 1024;
+
+/// Burst allowance for [`WRITE_READ_BYTES_PER_SECOND`], short enough that the writes queued behind
+/// a burst do not time out.
+pub const WRITE_READ_BURST_MS: u64 = 1000;
+
 /// `Idempotency-Key`, by the HTTP contract: a UUID has 36.
 pub const IDEMPOTENCY_KEY_BYTES_MAX: usize = 128;
 /// How long the outcome of a request with an idempotency key is remembered, by the HTTP contract: a day.

@@ -23,6 +23,7 @@ use crate::model::mutation::{self, Mutation};
 use crate::model::partition::PartitionState;
 use crate::model::raft::Term;
 use crate::model::replication::inbox::{Inbox, Taken};
+use crate::model::tick::Tick;
 use crate::model::usage::{Quota, allowance};
 use crate::model::vector::Dot;
 use crate::partition::maintenance::{Maintenance, MaintenanceQueue, tell};
@@ -301,7 +302,7 @@ impl PartitionEngine {
         now: WallTime,
     ) -> Result<(), EntryError> {
         let (mut changes, mut bytes) = (0, commit_bytes);
-        let begun_before = self.begun;
+        let (begun_before, tick) = (self.begun, self.context.clock.tick());
         while self.context.name.is_confirmed()
             && let Some(next) = self.pending.front()
         {
@@ -321,18 +322,10 @@ impl PartitionEngine {
             if next.reply.is_closed() {
                 continue; // The client is gone before its write was begun: nothing was promised.
             }
-            if next
-                .only_in
-                .is_some_and(|epoch| self.replication.epoch() != Some(epoch))
-            {
-                let _ = next.reply.send(Err(self.not_leader()));
-                continue;
+            match self.check_write(&next, tick) {
+                Ok(()) => waiting.writes.push(next),
+                Err(error) => drop(next.reply.send(Err(error))),
             }
-            if self.context.namespaces.is_superseded(&next.transaction) {
-                let _ = next.reply.send(Err(RegionError::BucketChanged));
-                continue;
-            }
-            waiting.writes.push(next);
         }
         if waiting.writes.is_empty() {
             return Ok(());
@@ -347,8 +340,27 @@ impl PartitionEngine {
             .sum();
         let hlc = self.context.hybrid_clock.stamp(now, changes_max.max(1) as u64);
         builder.add_writes(self.replica(), hlc, now, transactions)?;
-        self.requeue_writes(waiting, builder.result_count(), begun_before);
+        for (write, read) in waiting.writes.iter().zip(builder.read_bytes()) {
+            // The request pools already limit reads that are no larger than the request.
+            let excess = read.saturating_sub(write.transaction.size_bytes());
+            write.admission.charge_read_bytes(excess, tick);
+        }
+        self.requeue_writes(waiting, builder.read_bytes().len(), begun_before);
         Ok(())
+    }
+
+    /// Checks the conditions that may have changed while a write was queued.
+    fn check_write(&self, write: &PendingWrite, now: Tick) -> Result<(), RegionError> {
+        if write
+            .only_in
+            .is_some_and(|epoch| self.replication.epoch() != Some(epoch))
+        {
+            return Err(self.not_leader());
+        }
+        if self.context.namespaces.is_superseded(&write.transaction) {
+            return Err(RegionError::BucketChanged);
+        }
+        write.admission.check_read_credit(now)
     }
 
     /// Moves all but the first `executed` writes of an entry back to the front of the queue.

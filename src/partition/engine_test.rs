@@ -6,6 +6,7 @@ use futures_util::FutureExt as _;
 
 use super::*;
 use crate::context::new_references::NewReferences;
+use crate::context::pools::{Share, ShareKind};
 use crate::model::change::{Change, Commit, ConflictPolicy, Content, Delta, EncodedCommit, Replaces};
 use crate::model::hlc::Hlc;
 use crate::model::ids::{Key, SubKey};
@@ -237,4 +238,30 @@ async fn writes_beyond_the_read_budget_wait_for_the_next_entry_and_delay_a_drain
     for mut response in responses {
         assert!(response.try_recv().unwrap().unwrap().outcome.is_ok());
     }
+}
+
+#[tokio::test]
+async fn writes_are_charged_to_their_client_for_the_rows_they_read() {
+    let mut engine = engine_with_large_map().await;
+    let context = Arc::clone(&engine.context);
+    let share = Arc::new(Share::new(ShareKind::Tenant));
+    let tenant = context.admissions.admit_to_share(Some(&share), 0, None).unwrap();
+    let rate = usize::try_from(limits::WRITE_READ_BYTES_PER_SECOND).unwrap();
+    let mut remove_as_tenant = |fields| {
+        let mut response = submit_removal(&mut engine, 0..fields);
+        engine.pending.back_mut().unwrap().admission = tenant.clone();
+        run_entry(&mut engine);
+        response.try_recv().unwrap()
+    };
+    let start = context.clock.tick();
+    tenant.charge_read_bytes(rate, start);
+    assert!(tenant.check_read_credit(start).is_ok());
+    remove_as_tenant(LARGE_FIELDS).unwrap();
+    assert!(tenant.check_read_credit(start).is_err());
+
+    tenant.charge_read_bytes(600 * rate, start);
+    assert!(matches!(remove_as_tenant(1), Err(RegionError::Overloaded(_))));
+    let mut other = submit_removal(&mut engine, [0]);
+    run_entry(&mut engine);
+    assert!(other.try_recv().unwrap().is_ok());
 }

@@ -10,6 +10,11 @@ use crate::model::rows::Row;
 use crate::model::workspace::{RowSource, Workspace};
 
 impl<S: RowSource> Workspace<'_, S> {
+    /// Returns the stored size of all rows loaded so far.
+    pub fn read_bytes(&self) -> usize {
+        self.read_bytes
+    }
+
     /// Returns whether the loaded rows have reached [`limits::ENTRY_READ_BUDGET_BYTES`].
     pub fn is_read_budget_spent(&self) -> bool {
         self.read_bytes >= limits::ENTRY_READ_BUDGET_BYTES

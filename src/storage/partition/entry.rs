@@ -88,6 +88,7 @@ pub struct EntryBuilder<'a> {
     entry: Entry,
     writes: WriteSet,
     results: Vec<Result<WriteResult, NotDecided>>,
+    read_bytes: Vec<usize>,
     /// Something was applied that is in the log already.
     has_replayed: bool,
     repairs: Repairs,
@@ -109,6 +110,7 @@ impl<'a> EntryBuilder<'a> {
             entry: Entry::default(),
             writes: WriteSet::new(),
             results: Vec::new(),
+            read_bytes: Vec::new(),
             has_replayed: false,
             repairs: Repairs::default(),
         }
@@ -124,9 +126,9 @@ impl<'a> EntryBuilder<'a> {
         self.workspace.is_read_budget_spent()
     }
 
-    /// Returns the number of transactions that [`Self::add_writes`] has executed or rejected.
-    pub fn result_count(&self) -> usize {
-        self.results.len()
+    /// Returns the stored bytes read by each transaction that [`Self::add_writes`] has processed.
+    pub fn read_bytes(&self) -> &[usize] {
+        &self.read_bytes
     }
 
     /// Applies a commit that was made elsewhere, and logs it as it came.
@@ -177,7 +179,7 @@ impl<'a> EntryBuilder<'a> {
     /// Turns transactions into one commit of `origin`, with stamps from `hlc` on.
     ///
     /// Stops after the transaction that spends the read budget. The caller must requeue the
-    /// transactions beyond [`Self::result_count`].
+    /// transactions that [`Self::read_bytes`] does not list.
     pub fn add_writes<'s>(
         &mut self,
         origin: ReplicaId,
@@ -191,7 +193,9 @@ impl<'a> EntryBuilder<'a> {
         );
         let mut preparation = Preparation::begin(origin, &self.state.vector, hlc, now);
         for transaction in transactions {
+            let read_before = self.workspace.read_bytes();
             let result = self.add_write(&mut preparation, transaction, now)?;
+            self.read_bytes.push(self.workspace.read_bytes() - read_before);
             self.results.push(result);
             if self.is_read_budget_spent() {
                 break;

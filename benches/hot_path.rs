@@ -121,7 +121,7 @@ fn made() -> atoll::model::change::Commit {
     let (store, hasher, mut digest) = (MemoryStore::new(), RowHasher::default(), Digest::default());
     let mut built = build(&store, &mut digest, &hasher, &[put(1)]);
     let made = built.entry.commits.pop();
-    made.expect("a write makes a commit").commit
+    made.expect("a write produces a commit").commit
 }
 
 #[divan::bench]

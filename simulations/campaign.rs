@@ -169,7 +169,7 @@ pub fn judge(mix: &Mix) -> Report {
     }
     let mut again = run(mix, None, Events::Kept);
     if again.violations.is_empty() {
-        let detail = "nothing was wrong when the same seed ran again; the first time this was:".to_owned();
+        let detail = "rerunning the seed found no violations; the first run reported:".to_owned();
         again.violations.push(Violation {
             checker: "determinism",
             detail,
@@ -194,7 +194,7 @@ pub fn repeat(mix: &Mix, bug: Option<Mutation>, logs: Option<tracing::Level>, tr
     if let Some(path) = trace
         && let Err(error) = std::fs::write(path, report.trace.join("\n"))
     {
-        println!("the events cannot be written to {}: {error}", path.display());
+        println!("failed to write the trace to {}: {error}", path.display());
         return false;
     }
     println!(
@@ -215,7 +215,10 @@ pub fn twice(first: u64, campaign: Campaign, count: u64) -> bool {
         let mix = campaign.mix(seed);
         let (once, again) = (run(&mix, None, Events::Kept), run(&mix, None, Events::Kept));
         if once.hash != again.hash {
-            println!("seed {seed} had two histories: {} and {}", once.hash, again.hash);
+            println!(
+                "seed {seed} produced different histories: {} and {}",
+                once.hash, again.hash
+            );
             let mut events = once.trace.iter().zip(&again.trace);
             if let Some((one, other)) = events.find(|(one, other)| one != other) {
                 println!("    {one}\n    {other}");
@@ -224,11 +227,7 @@ pub fn twice(first: u64, campaign: Campaign, count: u64) -> bool {
         show_failure(&once);
         is_well &= once.hash == again.hash && once.violations.is_empty();
     }
-    let outcome = if is_well {
-        "each with the same history"
-    } else {
-        "FAILED"
-    };
+    let outcome = if is_well { "all histories match" } else { "FAILED" };
     println!("{count} seeds run twice: {outcome}");
     is_well
 }
@@ -323,7 +322,7 @@ impl Tally {
             self.simulated.as_secs_f64() / 3600.0
         );
         match self.failed.as_slice() {
-            [] => println!("nothing was found"),
+            [] => println!("no violations found"),
             failed => println!("{} seeds failed: {failed:?}", failed.len()),
         }
     }
@@ -333,7 +332,7 @@ pub fn show_failure(report: &Report) {
     if report.violations.is_empty() {
         return;
     }
-    println!("--- seed {} failed; its last events:", report.seed);
+    println!("--- seed {} failed; last events:", report.seed);
     for event in &report.trace[report.trace.len().saturating_sub(EVENTS_SHOWN)..] {
         println!("    {event}");
     }
@@ -346,7 +345,7 @@ pub fn show_failure(report: &Report) {
         nodes => format!(" --nodes {nodes}"),
     };
     let seed = report.seed;
-    println!("--- repeat it with: scripts/simulate{nodes} --seed {seed}");
+    println!("--- reproduce with: scripts/simulate{nodes} --seed {seed}");
 }
 
 fn show_situations(situations: &BTreeMap<&'static str, u64>) {

@@ -153,7 +153,7 @@ impl Chaos {
             let drift = self.dice.error(self.drift_ppm);
             world
                 .recorder()
-                .event(format_args!("the clock of {site} is set wrong by {offset} ms"));
+                .event(format_args!("clock offset on {site} set to {offset} ms"));
             world.recorder().reached("clock jumped");
             world.machine(site).clock.set(offset, drift);
         }
@@ -206,12 +206,12 @@ impl Chaos {
         if self.is_drawn(faults.stall) {
             let time = self.dice.around(Duration::from_millis(700));
             let millis = time.as_millis();
-            recorder.event(format_args!("the disk of {site} stalls for {millis} ms"));
+            recorder.event(format_args!("disk on {site} stalls for {millis} ms"));
             recorder.reached("disk stalled");
             disk.stall_until(world.now() + time);
         }
         if self.is_drawn(faults.full) {
-            recorder.event(format_args!("the disk of {site} is full"));
+            recorder.event(format_args!("disk on {site} is full"));
             disk.set_full(true);
             self.later(world, Duration::from_secs(5), Remedy::Empty(site));
         }
@@ -278,7 +278,7 @@ impl Chaos {
             Remedy::Empty(site) => {
                 world
                     .recorder()
-                    .event(format_args!("the disk of {site} has room again"));
+                    .event(format_args!("disk on {site} has free space again"));
                 world.machine(site).disk.set_full(false);
             }
             Remedy::Resume(site, peer) => command(world, site, peer, "resume"),
@@ -288,7 +288,7 @@ impl Chaos {
 
     /// Undoes every fault.
     pub fn heal(&mut self, world: &mut World) {
-        world.recorder().event("everything is healed");
+        world.recorder().event("all faults healed");
         self.remedies.clear();
         for ((from, to), normal) in &self.normal {
             world.fabric().set_cut(*from, *to, false);
@@ -355,11 +355,11 @@ fn both_ways(pairs: Vec<(Site, Site)>) -> Vec<(Site, Site)> {
 fn command(world: &World, site: Site, peer: RegionId, verb: &'static str) {
     let request = Request::post(format!("/v1/cluster/links/{peer}/{verb}"))
         .body(Body::empty())
-        .expect("names of regions fit in a path");
+        .expect("region names are valid path segments");
     let gateway = world.gateway();
     world
         .recorder()
-        .event(format_args!("{site} is told to {verb} its link to {peer}"));
+        .event(format_args!("requesting that {site} {verb} its link to {peer}"));
     world.spawn_client(async move {
         let (delay, timeout) = (Duration::from_millis(5), Duration::from_secs(5));
         let _ = gateway.call_one_of(&[site], request, delay, timeout).await;
@@ -374,8 +374,7 @@ pub fn check_repairs(world: &World, site: Site, context: &NodeContext) {
         world.machine(site).disk.stray_rows_removed(),
     );
     if repaired > removed {
-        let detail =
-            format!("{site} has repaired {repaired} places by its own word; {removed} wrong rows have gone");
+        let detail = format!("{site} reports {repaired} repairs, but only {removed} stray rows were removed");
         world.recorder().violated("repairs", detail);
     } else if repaired > 0 {
         world.recorder().reached("stray row removed");

@@ -274,7 +274,7 @@ fn found_by(mix: &Mix, bug: Option<Mutation>) -> String {
 fn hunt(bug: Mutation, nodes: u64) -> bool {
     let name = match nodes {
         1 => format!("{bug:?}"),
-        nodes => format!("{bug:?} of {nodes} nodes"),
+        nodes => format!("{bug:?} ({nodes} nodes)"),
     };
     for seeds in 1..=SEEDS_MAX {
         let mix = mix(seeds, nodes, bug);
@@ -286,7 +286,7 @@ fn hunt(bug: Mutation, nodes: u64) -> bool {
         if without.is_empty() {
             println!("{name:<26} found within {seeds:>3} seeds by {by}");
         } else {
-            println!("{name:<26} seed {seeds} FAILS without it, too: {without}");
+            println!("{name:<26} seed {seeds} also FAILS without the mutation: {without}");
         }
         return without.is_empty();
     }

@@ -81,7 +81,7 @@ impl Dice {
 
     /// The position of one of so many.
     pub fn index(&self, count: usize) -> usize {
-        usize::try_from(self.below(count as u64)).expect("it is below a length")
+        usize::try_from(self.below(count as u64)).expect("the index is less than a usize")
     }
 }
 

@@ -31,7 +31,7 @@ fn put(key: &str, span: Duration) -> Request<Body> {
     let path = format!("/v1/data/{EXPIRING}/registers/{key}?ttl_seconds={seconds}");
     Request::put(path)
         .body(Body::from("gone soon"))
-        .expect("everything in it fits in a path")
+        .expect("the request path is valid")
 }
 
 /// Writes what expires while faults go on, wherever it is taken.
@@ -50,12 +50,12 @@ pub async fn write(gateway: Gateway, regions: Vec<RegionId>, dice: Dice, tick: D
 async fn listed(gateway: &Gateway, region: RegionId, tick: Duration) -> Result<String, String> {
     let request = Request::get(format!("/v1/data/{EXPIRING}/registers"))
         .body(Body::empty())
-        .expect("a namespace fits in a path");
+        .expect("the namespace is a valid path segment");
     match gateway.call(region, request, tick, ANSWER_TIME).await {
         Called::Answered(response) if response.status().is_success() => {
             Ok(String::from_utf8_lossy(response.body()).into_owned())
         }
-        other => Err(format!("{region} does not list what expires: {other:?}")),
+        other => Err(format!("failed to list expiring records in {region}: {other:?}")),
     }
 }
 
@@ -68,9 +68,9 @@ fn set_clocks(world: &World, region: RegionId, dice: &Dice) {
     for site in world.sites_of(region) {
         let place = members.iter().position(|member| *member == site);
         let offset = place.map_or(middle, |place| offsets[place]);
-        world.recorder().event(format_args!(
-            "the clock of {site} is wrong by {offset} ms from now on"
-        ));
+        world
+            .recorder()
+            .event(format_args!("clock offset on {site} set to {offset} ms"));
         world.machine(site).clock.set(offset, 0);
     }
 }
@@ -89,7 +89,7 @@ pub fn check(mix: &Mix, world: &mut World) {
     let found = ask(world, ANSWER_TIME * 4, move |gateway| async move {
         look(&gateway, &regions, writer, tick).await
     });
-    match found.unwrap_or_else(|| Err("nobody answers while clocks are wrong".to_owned())) {
+    match found.unwrap_or_else(|| Err("the expiry check timed out under clock skew".to_owned())) {
         Ok(()) => world.recorder().reached("record expired everywhere at once"),
         Err(detail) => world.recorder().violated("expiry", detail),
     }
@@ -105,7 +105,9 @@ async fn look(
     let begun = time::now();
     let written = gateway.call(writer, put("last", SPAN), tick, ANSWER_TIME).await;
     if !matches!(&written, Called::Answered(response) if response.status().is_success()) {
-        return Err(format!("{writer} does not take what expires: {written:?}"));
+        return Err(format!(
+            "failed to write an expiring record to {writer}: {written:?}"
+        ));
     }
     let ended = time::now();
     for (at, is_there) in [
@@ -116,8 +118,9 @@ async fn look(
         for region in regions {
             if listed(gateway, *region, tick).await?.contains("\"last\"") != is_there {
                 return Err(format!(
-                    "what {writer} has written for {SPAN:?} is {} in {region} {:?} after it was asked to",
-                    if is_there { "not there" } else { "still there" },
+                    "a record written to {writer} with TTL {SPAN:?} is {} in {region} {:?} after \
+                     the request",
+                    if is_there { "missing" } else { "still present" },
                     time::now() - begun
                 ));
             }
@@ -138,7 +141,9 @@ async fn agree(gateway: &Gateway, regions: &[RegionId], tick: Duration) -> Resul
             return Ok(());
         }
         if time::now() > begun + TOLERANCE * 2 {
-            return Err(format!("regions do not agree on what has expired: {lists:?}"));
+            return Err(format!(
+                "regions disagree on which records have expired: {lists:?}"
+            ));
         }
         tokio::time::sleep(TOLERANCE / 4).await;
     }

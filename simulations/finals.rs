@@ -24,7 +24,7 @@ pub fn gather(world: &mut World, history: &History) -> BTreeMap<RegionId, FinalR
         let reads = ask(world, timeout, move |gateway| {
             read_all(gateway, region, wanted, delay)
         });
-        let reads = reads.unwrap_or_else(|| Err(format!("{region} does not answer in the end")));
+        let reads = reads.unwrap_or_else(|| Err(format!("final reads in {region} timed out")));
         let reads = reads.unwrap_or_else(|detail| {
             tell_progress(world, region);
             world.recorder().violated("finals", detail);
@@ -50,7 +50,7 @@ fn tell_progress(world: &World, region: RegionId) {
             let view = context.groups.view(partition);
             let membership = world.membership(site);
             world.recorder().event(format_args!(
-                "{site} ({membership:?}) is at {applied} of partition {partition}: {view:?}"
+                "{site} ({membership:?}) applied index {applied} in partition {partition}: {view:?}"
             ));
         }
     }
@@ -69,7 +69,7 @@ fn check_removed(world: &mut World, region: RegionId) {
         if matches!(&answered, Some(Called::Answered(response)) if response.status().as_u16() == 503) {
             world.recorder().reached("removed node answered nothing");
         } else {
-            let detail = format!("{site} was removed from its region, and answers: {answered:?}");
+            let detail = format!("{site} was removed from its region but did not return 503: {answered:?}");
             world.recorder().violated("members", detail);
         }
     }
@@ -80,7 +80,7 @@ fn check_home(world: &mut World, region: RegionId) {
     let answered = call(world, region, read_at_home());
     if !matches!(&answered, Called::Answered(response) if matches!(response.status().as_u16(), 200 | 404)) {
         tell_progress(world, region);
-        let detail = format!("{region} finds no home that answers in the end: {answered:?}");
+        let detail = format!("final strong read in {region} was not served by a home region: {answered:?}");
         world.recorder().violated("homes", detail);
     }
 }

@@ -34,7 +34,7 @@ pub async fn write(gateway: Gateway, regions: Vec<RegionId>, dice: Dice, tick: D
             let state = format!("{{\"enabled\":{}}}", dice.percent(50));
             Request::put(path).body(Body::from(state))
         };
-        let request = request.expect("everything in it fits in a path");
+        let request = request.expect("the request path is valid");
         let region = *dice.pick(&regions);
         // Whatever comes of it: the logs say what was done.
         let _ = gateway.call(region, request, tick, ANSWER_TIME).await;
@@ -75,7 +75,8 @@ pub fn check(evidence: &Evidence) -> Vec<Violation> {
                 violations.push(Violation {
                     checker: "flags",
                     detail: format!(
-                        "in the end {region} holds {row:?} of {record:?}, which was written so: {writes:?}"
+                        "final state in {region} has {row:?} for {record:?}, which does not \
+                         match its writes: {writes:?}"
                     ),
                 });
             }

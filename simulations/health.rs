@@ -16,7 +16,7 @@ pub fn first_unhealthy(world: &World) -> Option<String> {
         let report = context.health.look(context);
         let (state, reasons) = (report.state.name(), report.reasons);
         (report.state != RegionState::Healthy)
-            .then(|| format!("{site} is {state} long after everything was healed: {reasons:?}"))
+            .then(|| format!("{site} is still {state} long after all faults were healed: {reasons:?}"))
     })
 }
 
@@ -36,7 +36,7 @@ pub fn note_changes(world: &World) {
         for transition in transitions.iter().skip(seen) {
             let (from, to) = (transition.from.name(), transition.to.name());
             let reasons = &transition.reasons;
-            recorder.event(format_args!("{site} was {from} and is {to}: {reasons:?}"));
+            recorder.event(format_args!("{site} changed from {from} to {to}: {reasons:?}"));
             recorder.reached(match transition.to {
                 RegionState::Healthy => "region healthy again",
                 RegionState::Degraded => "region degraded",

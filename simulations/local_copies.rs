@@ -63,8 +63,10 @@ pub fn of_region(world: &World, region: RegionId, reads: BTreeMap<RecordId, Show
         for (partition, copy) in copies {
             if !holds(partition) {
                 if copy != LocalCopy::default() {
-                    let detail =
-                        format!("{site} has {copy:?} of partition {partition}, which it does not hold");
+                    let detail = format!(
+                        "{site} is not a replica of partition {partition} but has data for \
+                             it: {copy:?}"
+                    );
                     recorder.violated("replicas", detail);
                 }
                 recorder.reached("partition held by others of its region only");
@@ -78,15 +80,16 @@ pub fn of_region(world: &World, region: RegionId, reads: BTreeMap<RecordId, Show
                 continue;
             }
             for what in differences(theirs, &copy) {
-                let detail =
-                    format!("{site} has other {what} of partition {partition} in the end than {first}");
+                let detail = format!(
+                    "final state of partition {partition} differs between {site} and {first}: {what}"
+                );
                 recorder.violated("replicas", detail);
             }
         }
     }
     let mut partitions = world.partitions().ids();
     if let Some(partition) = partitions.find(|partition| !held.contains_key(partition)) {
-        let detail = format!("no node of {region} holds partition {partition} in the end");
+        let detail = format!("partition {partition} has no replica in {region} at the end of the run");
         recorder.violated("replicas", detail);
         return None;
     }
@@ -97,8 +100,8 @@ fn differences(one: &LocalCopy, other: &LocalCopy) -> Vec<&'static str> {
     let is_different = |family: &Family| one.families.get(family) != other.families.get(family);
     let families = FAMILIES.into_iter().filter(is_different).map(Family::name);
     let rest = [
-        ("losers", one.losers == other.losers),
-        ("vector", one.vector == other.vector),
+        ("conflict log", one.losers == other.losers),
+        ("version vector", one.vector == other.vector),
         ("digest", one.digest == other.digest),
         ("scanned digest", one.scanned == other.scanned),
     ];
@@ -134,13 +137,13 @@ fn put_together(
 
 fn of_node(world: &World, site: Site) -> Result<BTreeMap<PartitionId, LocalCopy>, String> {
     let (disk, count) = (&world.machine(site).disk, world.partitions());
-    let context = world.context(site).ok_or("it does not serve")?;
+    let context = world.context(site).ok_or("the node is not serving")?;
     let copies = count.ids().map(|partition| (partition, LocalCopy::default()));
     let mut copies: BTreeMap<PartitionId, LocalCopy> = copies.collect();
     for family in FAMILIES.into_iter().chain([Family::Losers]) {
         for (key, value) in disk.all(family) {
             let copy = copies.get_mut(&partition_at(family, &key, count)?);
-            let copy = copy.ok_or("a partition that does not exist")?;
+            let copy = copy.ok_or("key belongs to an unknown partition")?;
             if family != Family::Losers {
                 copy.families.entry(family).or_default().insert(key, value);
                 continue;
@@ -183,7 +186,9 @@ fn partition_at(family: Family, key: &[u8], count: PartitionCount) -> Result<Par
         Family::Losers => LedgerKey::decode(key).map(|key| key.partition),
         // All others begin with it.
         _ => {
-            let front = key.first_chunk().ok_or("a key without a partition")?;
+            let front = key
+                .first_chunk()
+                .ok_or("key is too short to contain a partition ID")?;
             return Ok(PartitionId(u16::from_be_bytes(*front)));
         }
     }

@@ -7,7 +7,7 @@
 
 #![allow(
     unreachable_pub,
-    reason = "a program: nothing outside can reach anything, and `pub` says what other modules may use"
+    reason = "this is a binary, so `pub` only marks items that other modules may use"
 )]
 
 mod campaign;
@@ -91,7 +91,7 @@ fn main() -> ExitCode {
     let arguments = Arguments::parse();
     let bug = match arguments.bug.as_deref().map(corpus::named) {
         Some(None) => {
-            eprintln!("there is no such bug; `simulate --mutations` lists them");
+            eprintln!("unknown mutation; run `simulate --mutations` to list the names");
             return ExitCode::FAILURE;
         }
         Some(found) => found,

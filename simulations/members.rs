@@ -35,13 +35,13 @@ impl Wanted {
             if is_alone(world, *site) {
                 // It knows no members, and has none but itself.
                 if self.roles.len() != 1 || !self.roles.contains_key(site) {
-                    return Some(format!("{site} has its region to itself"));
+                    return Some(format!("{site} is running standalone"));
                 }
                 continue;
             }
             for partition in world.partitions().ids() {
                 if let Some(why) = self.lacks_at(world, *site, partition) {
-                    return Some(format!("by {site} partition {partition} {why}"));
+                    return Some(format!("on {site}, partition {partition} {why}"));
                 }
             }
         }
@@ -56,15 +56,15 @@ impl Wanted {
     fn lacks_at(&self, world: &World, site: Site, partition: PartitionId) -> Option<String> {
         let is_held = world.context(site)?.groups.holds(partition);
         let Some(applied) = world.applied(site, partition) else {
-            return is_held.then(|| "is held, and there is nothing".to_owned());
+            return is_held.then(|| "is hosted but has no applied state".to_owned());
         };
         if let Some(why) = self.lacks_in(world, partition, &applied.members) {
             return Some(why);
         }
         let own = RaftNodeId::from(world.member(site)?);
         match applied.members.nodes.contains_key(&own) {
-            true => (!is_held).then(|| "is not held yet".to_owned()),
-            false => Some("is still there, though the node is no member".to_owned()),
+            true => (!is_held).then(|| "is not hosted yet".to_owned()),
+            false => Some("still exists although the node is not a member".to_owned()),
         }
     }
 
@@ -72,12 +72,12 @@ impl Wanted {
         let mut wanted: BTreeMap<RaftNodeId, NodeRole> = BTreeMap::new();
         for (site, role) in &self.roles {
             let Some(member) = world.member(*site) else {
-                return Some(format!("cannot have {site}, which has nothing"));
+                return Some(format!("cannot include {site}, which has no member ID"));
             };
             wanted.insert(member.into(), *role);
         }
         let [voters] = found.voters.as_slice() else {
-            return Some(format!("changes its voters: {:?}", found.voters));
+            return Some(format!("is in joint consensus: {:?}", found.voters));
         };
         // All are in the region's group; in the others those who vote, and drained nodes that keep their copies.
         let may_be_in =
@@ -88,14 +88,15 @@ impl Wanted {
         };
         if !are_members {
             let nodes = &found.nodes;
-            return Some(format!("has the members {nodes:?}, wanted are {wanted:?}"));
+            return Some(format!("has members {nodes:?}, expected {wanted:?}"));
         }
         let active = wanted.iter().filter(|(_, role)| **role == NodeRole::Active);
         let active: BTreeSet<RaftNodeId> = active.map(|(member, _)| *member).collect();
         let are_right = voters.len() == self.copies.min(wanted.len())
             && (voters.is_subset(&active) || voters.is_superset(&active))
             && voters.iter().all(|voter| wanted.contains_key(voter));
-        (!are_right).then(|| format!("has the voters {voters:?}, of {wanted:?}"))
+        (!are_right)
+            .then(|| format!("has voters {voters:?}, which do not match the desired roles {wanted:?}"))
     }
 }
 
@@ -109,7 +110,7 @@ fn lacks_copies(world: &World, serving: &[Site], partition: PartitionId) -> Opti
     let has = |site: &Site| world.applied(*site, partition);
     let Some(applied) = serving.iter().find_map(has) else {
         return Some(format!(
-            "nobody in {} has partition {partition}",
+            "no node in {} has partition {partition}",
             serving[0].region
         ));
     };
@@ -117,7 +118,7 @@ fn lacks_copies(world: &World, serving: &[Site], partition: PartitionId) -> Opti
         let member = world.member(**site).map(RaftNodeId::from);
         member.is_some_and(|member| applied.members.nodes.contains_key(&member)) && has(site).is_none()
     });
-    without.map(|site| format!("{site} has nothing of partition {partition} yet"))
+    without.map(|site| format!("{site} has no state for partition {partition} yet"))
 }
 
 /// The members of a region with their roles, as a node that serves has them; none where it has the region to itself.
@@ -179,7 +180,8 @@ impl VoterWatch {
                 let index = from.index;
                 if !has_anything(world, *site, *partition) && !is_left_out(world, *site, *partition, index) {
                     let detail = format!(
-                        "{site} votes in partition {partition} by entry {index}, and has nothing of it"
+                        "{site} is a voter in partition {partition} as of entry {index}, but has \
+                         no state for it"
                     );
                     world.recorder().violated("members", detail);
                 }
@@ -214,7 +216,7 @@ fn is_left_out(world: &World, site: Site, partition: PartitionId, from: RaftInde
         let mut is_left_out = false;
         let disk = world.machine(other).disk.contents();
         let scanned = disk.scan(Family::Raft, &entries.from, &entries.to, &mut |_, entry| {
-            let entry = decode_entry(entry).expect("the node has written it");
+            let entry = decode_entry(entry).expect("the node wrote a valid entry");
             if let StoredPayload::Members(members) = entry.payload {
                 is_left_out = !members.nodes.contains_key(&own);
             }

@@ -274,7 +274,7 @@ impl Mix {
             }
         }
         let parsed = ClusterConfig::parse("simulated", &text);
-        let mut cluster = parsed.expect("what a mix draws is a valid configuration");
+        let mut cluster = parsed.expect("the generated configuration is valid");
         if let Some(grace) = self.garbage_grace {
             // Less than a file may say.
             cluster.objects.garbage_grace = grace;

@@ -90,7 +90,7 @@ fn draw(dice: &Dice, bucket: usize, known: Option<&Known>) -> Operation {
         version: object(dice, is_delete_marker),
         keeps_versions: bucket == 0 && dice.percent(80),
     };
-    let part = |number| upload_part("upload", number).expect("it is short");
+    let part = |number| upload_part("upload", number).expect("the upload ID is short enough");
     match (dice.below(10), known) {
         (0, _) if bucket == 0 => put(true),
         (0, _) => Operation::RemoveObjectVersion { id: null_version() },
@@ -126,7 +126,10 @@ pub async fn write(gateway: Gateway, regions: Vec<RegionId>, dice: Dice, tick: D
             Some(known) => (known.bucket, known.key.clone()),
             None => {
                 let key = format!("{}/o{}", dice.below(2), dice.below(3));
-                (dice.index(BUCKETS.len()), Key::new(&key).expect("it is short"))
+                (
+                    dice.index(BUCKETS.len()),
+                    Key::new(&key).expect("the key is short enough"),
+                )
             }
         };
         let operation = draw(&dice, number, chosen);
@@ -167,7 +170,7 @@ pub fn check(mix: &Mix, world: &mut World) {
     let looked = ask(world, ANSWER_TIME * 4, move |gateway| async move {
         look(&gateway, &regions, tick).await
     });
-    match looked.unwrap_or_else(|| Err("nobody lists them in the end".to_owned())) {
+    match looked.unwrap_or_else(|| Err("the final object listings timed out".to_owned())) {
         Ok(0) => {}
         Ok(_) => world.recorder().reached("objects listed alike in all regions"),
         Err(detail) => world.recorder().violated("objects", detail),
@@ -198,7 +201,8 @@ async fn look(gateway: &Gateway, regions: &[RegionId], tick: Duration) -> Result
                 let other = list(gateway, *region, listing(1000), tick).await?;
                 if other != first {
                     return Err(format!(
-                        "{what:?} of {name} by {delimiter:?}: {} lists {first:?} in short pages, {region} lists {other:?}",
+                        "{what:?} listing of {name} with delimiter {delimiter:?} differs: {} \
+                         returned {first:?} in short pages, but {region} returned {other:?}",
                         regions[0]
                     ));
                 }
@@ -221,7 +225,7 @@ async fn list(
         let told = call(gateway, region, listing.bucket.clone(), Action::Read(query), tick).await;
         let page = match told.as_ref().map(|Told(told)| &**told) {
             Some(Ok(Answer::Objects(page))) => page,
-            other => return Err(format!("{region} does not list objects: {other:?}")),
+            other => return Err(format!("failed to list objects in {region}: {other:?}")),
         };
         entries.extend(page.entries.iter().cloned());
         listing.after = page.next.clone();

@@ -118,16 +118,18 @@ impl Operator {
         let request = configure(&self.homed, "lww", Some(target), self.mode);
         let (gateway, recorder) = (world.gateway(), world.recorder().clone());
         recorder.event(format_args!(
-            "{asked} is told to move the home from {home} to {target}"
+            "command to {asked}: move the home region from {home} to {target}"
         ));
         world.spawn_client(async move {
             let delay = Duration::from_millis(5);
             let called = gateway.call(asked, request, delay, TIMEOUT).await;
             let answer = match &called {
                 Called::Answered(response) => response.status().to_string(),
-                Called::NotTaken | Called::Lost => "nothing".to_owned(),
+                Called::NotTaken | Called::Lost => "no response".to_owned(),
             };
-            recorder.event(format_args!("{asked} answers the move to {target}: {answer}"));
+            recorder.event(format_args!(
+                "response from {asked} for the move to {target}: {answer}"
+            ));
         });
     }
 }

@@ -243,7 +243,7 @@ pub fn configure_in(world: &mut World, region: RegionId, request: impl Fn() -> R
             Called::Answered(response) if response.status().is_success() => return,
             Called::Answered(response) if response.status().as_u16() == 409 && attempts_left > 0 => {}
             other => {
-                let detail = format!("{region} does not configure a namespace: {other:?}");
+                let detail = format!("failed to configure a namespace in {region}: {other:?}");
                 return world.recorder().violated("start", detail);
             }
         }
@@ -368,7 +368,7 @@ fn difference(world: &World) -> Result<(), String> {
             let view = context.partitions.view(partition);
             if view.held_commits > 0 || view.stopped.is_some() || view.write_trouble.is_some() {
                 return Err(format!(
-                    "{site} is not at rest in partition {partition}: {view:?}"
+                    "partition {partition} on {site} is not quiescent: {view:?}"
                 ));
             }
             // What it does not hold is the business of others.
@@ -379,7 +379,7 @@ fn difference(world: &World) -> Result<(), String> {
             let (other, theirs) = first.entry(partition).or_insert_with(|| (site, ours.clone()));
             if ours != *theirs {
                 return Err(format!(
-                    "of partition {partition} {site} has {ours:?} and {other} has {theirs:?}"
+                    "partition {partition} differs: {site} has {ours:?}, but {other} has {theirs:?}"
                 ));
             }
         }

@@ -23,127 +23,146 @@ struct Scenario {
 const SCENARIOS: [Scenario; 26] = [
     Scenario {
         name: "a-day-apart",
-        about: "a region is cut off for 24 hours under load: queues and memory stay bounded, then all converge",
+        about: "a region is partitioned for 24 hours under load: queues and memory stay bounded, \
+             then all regions converge",
         mix: a_day_apart,
         must_reach: &["link cut off by its scenario"],
     },
     Scenario {
         name: "a-token-behind-its-read",
-        about: "seed 229: a read shows an entry that the table does not show yet, and its token must cover it",
+        about: "seed 229: a read returns an entry that is not in the partition table yet, and the \
+             session token must cover it",
         mix: || Mix::draw(229),
         must_reach: &["commit of several changes"],
     },
     Scenario {
         name: "a-home-behind-a-failed-write",
-        about: "seed 12: a hand-over lands in a write that was reported as failed, and its region must hear of it",
+        about: "seed 12: a handover is persisted by a write that was reported as failed, and the \
+             region must detect it",
         mix: || Mix::draw(12),
         must_reach: &["home handed over"],
     },
     Scenario {
         name: "lacking-behind-a-failed-write",
-        about: "seed 155: what a region lacked lands in a write that was reported as failed, and it is healthy again",
+        about: "seed 155: missing changes are persisted by a write that was reported as failed, and \
+             the region becomes healthy again",
         mix: || Mix::draw(155),
         must_reach: &["write of unknown outcome was made"],
     },
     Scenario {
         name: "fetches-in-vain",
-        about: "seed 10109: fetches that a heartbeat asks for bring nothing, and what is held gets its turn all the same",
+        about: "seed 10109: fetches triggered by heartbeats return nothing, and must not starve held commits",
         mix: || Mix::draw(10109),
         must_reach: &["partition started again"],
     },
     Scenario {
         name: "a-hand-over-in-vain",
-        about: "seed 150 of three nodes: a leader is not succeeded after it has freed everybody, and gets leases again",
+        about: "seed 150, three nodes: a leadership transfer fails after the leader released its \
+             leases, and the leader reacquires them",
         mix: || of_three_nodes(150),
         must_reach: &["partition led anew"],
     },
     Scenario {
         name: "a-leader-behind-its-followers",
-        about: "seed 71 of three nodes: a leader's disk does not take what others show, and reads of it wait",
+        about: "seed 71, three nodes: the leader cannot persist changes that are visible on \
+             followers, so reads on the leader wait",
         mix: || of_three_nodes(71),
         must_reach: &["write of unknown outcome was lost"],
     },
     Scenario {
         name: "a-leader-with-a-full-disk",
-        about: "seed 206 of three nodes: what a leader has still to apply and other regions have is not lost",
+        about: "seed 206, three nodes: changes that other regions have but the leader has not \
+             applied yet are not lost",
         mix: || of_three_nodes(206),
         must_reach: &["disk full"],
     },
     Scenario {
         name: "a-snapshot-that-comes-late",
-        about: "seed 79 of three nodes: entries have brought more than the snapshot, and it is left aside",
+        about: "seed 79, three nodes: a snapshot is discarded because log entries have already \
+             advanced past it",
         mix: || with_the_same_nodes(79),
         must_reach: &["chunk of a snapshot stored"],
     },
     Scenario {
         name: "who-has-just-come",
-        about: "seed 28 of three nodes: who has just come is asked who is in the region, and does not know yet",
+        about: "seed 28, three nodes: a new node is queried for the region's membership before it \
+             has received it",
         mix: || of_three_copies(28),
         must_reach: &["region of one node became one of three"],
     },
     Scenario {
         name: "the-last-node-of-a-region",
-        about: "seed 25 of three nodes: a node from which all others were removed leads, and says so to other regions",
+        about: "seed 25, three nodes: the last remaining node becomes leader and announces this to \
+             other regions",
         mix: || of_three_copies(25),
         must_reach: &["region shrunk to one node"],
     },
     Scenario {
         name: "removed-by-strangers",
-        about: "seed 29 of three nodes: who was removed while it was away does not know those that are there now",
+        about: "seed 29, three nodes: a node that was removed while offline has no record of the \
+             current members",
         mix: || of_three_copies(29),
         must_reach: &["removed node answered nothing"],
     },
     Scenario {
         name: "a-home-that-was-forgotten",
-        about: "seed 277 of three nodes: all nodes lose power before they have applied that a namespace is written at its home",
+        about: "seed 277, three nodes: all nodes lose power before applying the setting that routes \
+             writes to the home region",
         mix: || drawn(277, 3),
         must_reach: &["partition led anew"],
     },
     Scenario {
         name: "a-write-of-an-earlier-incarnation",
-        about: "seed 6667: a write at global_quorum is repeated after a crash, and the new incarnation has written nothing yet",
+        about: "seed 6667: a global_quorum write is retried after a crash, before the new \
+             incarnation has written anything",
         mix: || drawn(6667, 1),
         must_reach: &[],
     },
     Scenario {
         name: "a-former-leader-that-goes-on",
-        about: "seed 2248 of three nodes: a leader is deposed while it sends entries to a follower, whose vote it needs later",
+        about: "seed 2248, three nodes: a leader is deposed while sending entries to a follower \
+             whose vote it later needs",
         mix: || drawn(2248, 3),
         must_reach: &["partition led anew"],
     },
     Scenario {
         name: "a-copy-that-comes-back",
-        about: "seed 4149 of three nodes: a node gets a partition again that it had given up, and is read while it replays the log",
+        about: "seed 4149, three nodes: a node regains a replica that it had dropped, and receives \
+             reads during log replay",
         mix: || drawn(4149, 3),
         must_reach: &["copy of a partition given up"],
     },
     Scenario {
         name: "a-later-vote-that-nobody-hears",
-        about: "seed 988 of three nodes: a node is removed, and the lease needs a follower that has stood in a later term",
+        about: "seed 988, three nodes: after a node is removed, the lease depends on a follower \
+             that was a candidate in a later term",
         mix: || drawn(988, 3),
         must_reach: &["node removed"],
     },
     Scenario {
         name: "a-leader-that-has-missed-its-members",
-        about: "seed 610 of three nodes: a former leader hears nobody that it knows, and a newcomer needs its vote",
+        about: "seed 610, three nodes: a former leader cannot reach any known member, and a new \
+             node needs its vote",
         mix: || drawn(610, 3),
         must_reach: &["node with an emptied disk taken in again"],
     },
     Scenario {
         name: "a-home-that-is-passed-on-too-early",
-        about: "seed 4564 of three nodes: a node is told to move the home on, and does not hold the partition that its region lacks",
+        about: "seed 4564, three nodes: a request to move the home region again reaches a node with \
+             no replica of the lagging partition",
         mix: || drawn(4564, 3),
         must_reach: &["home handed over"],
     },
     Scenario {
         name: "a-promise-after-a-full-disk",
-        about: "seed 1566 of three nodes: a commit is agreed on, does not get into the leader's rows, and the disk has room again",
+        about: "seed 1566, three nodes: a full disk prevents the leader from applying a committed \
+             entry, then space is freed",
         mix: || drawn(1566, 3),
         must_reach: &["region unhealthy"],
     },
     Scenario {
         name: "a-follower-that-forgets",
-        about: "seed 139 of three nodes: a follower starts again, and asks how far its entries are agreed on",
+        about: "seed 139, three nodes: a restarted follower requests the commit index",
         mix: || of_three_copies(139),
         must_reach: &["partition led anew"],
     },
@@ -155,25 +174,27 @@ const SCENARIOS: [Scenario; 26] = [
     },
     Scenario {
         name: "longer-than-the-log",
-        about: "a region is cut off until the logs are full: they stay bounded, writes go on, and rows bring what they forgot",
+        about: "a region is partitioned until the logs fill up: the logs stay bounded, writes \
+             continue, and a resync recovers the truncated changes",
         mix: || longer_than_the_log(2),
         must_reach: &["peer needs a resync", "rows of another region joined"],
     },
     Scenario {
         name: "longer-than-the-log-of-three",
-        about: "the same with three nodes in each region: they take over the rows by the logs of their groups",
+        about: "a three-node region is partitioned until the logs fill up: resynced rows are \
+             replicated through the Raft logs",
         mix: longer_than_the_log_of_three,
         must_reach: &["peer needs a resync", "rows of another region joined"],
     },
     Scenario {
         name: "rows-that-nobody-has-written",
-        about: "disks come back with rows that nobody has written, in the digest or not: they go",
+        about: "nodes restart with stray rows, which are removed whether or not the digest includes them",
         mix: || rows_that_nobody_has_written(3),
         must_reach: &["stray row", "stray row removed", "removal of a stray row lost"],
     },
     Scenario {
         name: "rows-that-nobody-has-written-in-one-region",
-        about: "the same with no other region to ask: its three nodes repair each other",
+        about: "nodes restart with stray rows in a single-region cluster: the three nodes repair each other",
         mix: || rows_that_nobody_has_written_in_one_region(3),
         must_reach: &["stray row", "stray row removed", "removal of a stray row lost"],
     },

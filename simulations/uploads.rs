@@ -77,12 +77,12 @@ fn request(method: Method, path: &str, body: Bytes) -> Request<Body> {
     if !body.is_empty() {
         request = request.header(header::CONTENT_LENGTH, body.len());
     }
-    request.body(Body::from(body)).expect("paths are short and plain")
+    request.body(Body::from(body)).expect("the path is valid")
 }
 
 /// Whether a region says that nobody has the bytes of an object.
 fn is_without_bytes(answer: &[u8]) -> bool {
-    String::from_utf8_lossy(answer).contains("the bytes of the object have not come")
+    String::from_utf8_lossy(answer).contains("the object data has not arrived")
 }
 
 /// A client.
@@ -175,11 +175,11 @@ impl Uploader {
         let (path, body) = (&object.path, response.body());
         if response.status().is_success() {
             if number_of(body).is_none() {
-                let detail = format!("{region} gives bytes for {path} that nobody has written");
+                let detail = format!("{region} returned data for {path} that was never written");
                 self.recorder.violated("uploads", detail);
             }
         } else if self.is_alone && region == object.region && is_without_bytes(body) {
-            let detail = format!("{region} has taken {path} and does not have its bytes");
+            let detail = format!("{region} accepted {path} but does not have its data");
             self.recorder.violated("uploads", detail);
         }
     }
@@ -241,7 +241,7 @@ impl Uploads {
         let read = ask(world, ANSWER_TIME * 4, move |gateway| async move {
             read_all(&gateway, &regions, &objects, tick).await
         });
-        match read.unwrap_or_else(|| Err("nobody gives objects in the end".to_owned())) {
+        match read.unwrap_or_else(|| Err("the final object reads timed out".to_owned())) {
             Ok(needed) => {
                 world.recorder().reached("uploaded objects read in all regions");
                 if let Some(grace) = mix.garbage_grace {
@@ -302,7 +302,7 @@ async fn read_last(
         }
         if time::now() > begun + PATIENCE {
             return Err(format!(
-                "in the end {region} answers {status:?} with content {found:?} for {object:?}"
+                "the final read in {region} returned {status:?} with content {found:?} for {object:?}"
             ));
         }
         tokio::time::sleep(Duration::from_secs(1)).await;
@@ -323,7 +323,7 @@ fn check_garbage(world: &mut World, needed: &BTreeSet<ChunkId>, grace: Duration)
             return world.recorder().reached("no chunk left that nobody needs");
         };
         if world.now() > deadline {
-            let detail = format!("{site} still has chunk {chunk}, which no object is made of");
+            let detail = format!("{site} still has unreferenced chunk {chunk}");
             return world.recorder().violated("uploads", detail);
         }
         world.step();

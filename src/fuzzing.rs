@@ -101,7 +101,7 @@ pub async fn node() -> Assembly {
         partitions = 1
         region = [{ id = 'us-east', node = [{ id = 'us-east-1', http = 'a:1', quic = 'a:2' }] }]
     ";
-    let cluster = ClusterConfig::parse("regions.toml", CLUSTER).expect("it is a configuration");
+    let cluster = ClusterConfig::parse("regions.toml", CLUSTER).expect("the configuration is valid");
     let ports = NodePorts {
         entropy: Arc::new(SeededEntropy::new(1)),
         ..kit::ports_on(&Arc::default())
@@ -172,7 +172,7 @@ pub fn load_lines(input: &[u8]) -> Vec<Option<LoadedRecord>> {
     let mut reader = LineReader::new(input);
     let mut reading = RecordReader::new(None);
     let mut records = Vec::new();
-    while let Ok(Some(line)) = reader.next().now_or_never().expect("memory is always ready") {
+    while let Ok(Some(line)) = reader.next().now_or_never().expect("in-memory reads never block") {
         if let Some(read) = reading.read(line.bytes) {
             let record = read.ok();
             records.push(record.map(|record| (record.key, record.value, record.content_type)));

@@ -23,7 +23,10 @@
 //! [`model`] decides everything and does no I/O; [`wire`] fixes every byte that is persisted or sent;
 //! [`config`] parses `regions.toml` once into valid types. These three compile alone
 //! (`cargo check --no-default-features --lib`). All else sits behind the feature `node`.
-#![cfg_attr(test, allow(clippy::too_many_lines, reason = "a test is one story"))]
+#![cfg_attr(
+    test,
+    allow(clippy::too_many_lines, reason = "a test reads best as one scenario")
+)]
 
 pub mod config;
 pub mod model;

@@ -74,7 +74,7 @@ fn check_batch(study: &Study<'_>, parts: &[Part<'_>], report: &mut Report) {
     };
     if let Some(lost) = parts.iter().find(|part| part.is_telling && part.change.is_none()) {
         report.add(format!(
-            "{} is in no log, but another operation of its batch is: {}",
+            "{} is missing from all logs, but another operation in its batch was logged: {}",
             OperationName(lost.operation),
             change_name(journal, *first)
         ));
@@ -84,7 +84,7 @@ fn check_batch(study: &Study<'_>, parts: &[Part<'_>], report: &mut Report) {
     let name = OperationName(parts[0].operation);
     if commits.len() > 1 {
         report.add(format!(
-            "the batch of {name} was made as {} commits: {} and {}",
+            "the batch containing {name} was split into {} commits: {} and {}",
             commits.len(),
             change_name(journal, *first),
             change_name(journal, *last)
@@ -92,15 +92,13 @@ fn check_batch(study: &Study<'_>, parts: &[Part<'_>], report: &mut Report) {
         return;
     }
     if !found.is_sorted() {
-        report.add(format!(
-            "the batch of {name} was not made in the order of its operations"
-        ));
+        report.add(format!("the batch containing {name} was applied out of order"));
     }
     let records: BTreeSet<&RecordId> = parts.iter().map(|part| &part.operation.record).collect();
     let mut changes = (first.0..=last.0).map(ChangeNumber);
     if let Some(stranger) = changes.find(|change| !records.contains(journal.record_of(*change).id)) {
         report.add(format!(
-            "{} stands between the changes of the batch of {name}",
+            "{} is interleaved with the batch containing {name}",
             change_name(journal, stranger)
         ));
     }
@@ -129,7 +127,8 @@ fn check_pairs(evidence: &Evidence, report: &mut Report) {
             };
             if batch_of(one) != batch_of(other) {
                 report.add(format!(
-                    "in the end {region} shows {:?} for {} and {:?} for {}, which are only written together",
+                    "final reads in {region} returned {:?} for {} and {:?} for {}, which are \
+                     only written together",
                     last.reads.get(one),
                     RecordName(one),
                     last.reads.get(other),

@@ -45,7 +45,7 @@ fn half_a_batch_of_unknown_outcome_is_found() {
     for id in ids {
         cluster.forget(id);
     }
-    assert_found(&cluster.finish(), CHECKER, "is in no log");
+    assert_found(&cluster.finish(), CHECKER, "is missing from all logs");
 }
 
 #[test]
@@ -54,7 +54,7 @@ fn what_stands_between_the_changes_of_a_batch_is_found() {
     let ids = cluster.start_batch(1, 0, &parts("a"));
     let stranger = cluster.start(2, 0, "register/{p}x", put("x"));
     cluster.answer_all(&[ids[0], stranger, ids[1], ids[2]]);
-    assert_found(&cluster.finish(), CHECKER, "stands between");
+    assert_found(&cluster.finish(), CHECKER, "is interleaved with");
 }
 
 #[test]

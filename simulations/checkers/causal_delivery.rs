@@ -24,11 +24,11 @@ pub(crate) fn check(study: &Study<'_>, report: &mut Report) {
             .or_insert(logged);
         let is_original = std::ptr::eq(original, logged);
         if is_original && logged.region != commit.origin.region {
-            report.add(format!("{name} was durable there before it was at its origin"));
+            report.add(format!("{name} became durable before its origin logged it"));
         }
         if *commit != original.commit {
             report.add(format!(
-                "{name} differs from what its origin has logged: {:?} there, {commit:?} here",
+                "{name} differs from the original commit: expected {:?}, found {commit:?}",
                 original.commit
             ));
         }
@@ -59,7 +59,7 @@ impl Log {
         // `<=`: stamps of an origin are greater than all that it has logged.
         if is_original && commit.hlc <= self.last_hlc {
             report.add(format!(
-                "{name} has the stamp {}, and {} was logged there before",
+                "{name} has timestamp {}, but {} was already logged",
                 commit.hlc, self.last_hlc
             ));
         }
@@ -75,9 +75,11 @@ impl Log {
         if commit.first_seq > applied + 1 {
             report.add(format!("{name} leaves a gap after seq {applied}"));
         } else if commit.last_seq() <= applied {
-            report.add(format!("{name} was logged before: seq {applied} was reached"));
+            report.add(format!(
+                "{name} is a duplicate: the log already reached seq {applied}"
+            ));
         } else if commit.first_seq <= applied {
-            report.add(format!("{name} overlaps what was logged up to seq {applied}"));
+            report.add(format!("{name} overlaps changes logged up to seq {applied}"));
         }
     }
 
@@ -89,7 +91,7 @@ impl Log {
         }
         for dot in deps.iter().filter(|dot| !vector.covers(dot)) {
             report.add(format!(
-                "{name} was logged before {dot:?}, on which it depends; logged were {vector:?}"
+                "{name} was logged before its dependency {dot:?}; the version vector was {vector:?}"
             ));
         }
         // At its origin it depends on all that is there: less would make what it has seen concurrent with it.

@@ -13,7 +13,7 @@ type Edit = fn(&mut Evidence, usize);
 #[test]
 fn logs_that_no_region_can_have_are_found() {
     let edits: [(&str, Edit); 7] = [
-        ("overlaps what was logged up to seq 1", |evidence, id| {
+        ("overlaps changes logged up to seq 1", |evidence, id| {
             edit_commits(evidence, id, |commit| {
                 commit.first_seq = 1;
                 commit.changes.push(commit.changes[0].clone());
@@ -25,12 +25,12 @@ fn logs_that_no_region_can_have_are_found() {
         ("follows index", |evidence, id| {
             entry(evidence, id, "us").index = LogIndex(4);
         }),
-        ("before it was at its origin", |evidence, id| {
+        ("before its origin logged it", |evidence, id| {
             let copy = entries(evidence, id, Some("us"))[0];
             let copy = evidence.logged.remove(copy);
             evidence.logged.insert(0, copy);
         }),
-        ("differs from what its origin has logged", |evidence, id| {
+        ("differs from the original commit", |evidence, id| {
             let copy = &mut entry(evidence, id, "us").commit;
             std::sync::Arc::make_mut(copy).hlc = Hlc(77);
         }),

@@ -33,7 +33,8 @@ pub(crate) fn check(study: &Study<'_>, report: &mut Report) {
             && logged.commit.hlc <= promise.through
         {
             report.add(format!(
-                "{} has committed {} in partition {} at {}, after it had promised at {} that nothing up to {} would come there",
+                "{} committed {} in partition {} at {}, violating the closed timestamp published \
+                 at {}: {}",
                 logged.region, logged.commit.hlc, logged.partition, logged.at, promise.at, promise.through
             ));
         }

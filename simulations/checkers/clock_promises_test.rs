@@ -26,7 +26,7 @@ fn the_promise_of_a_node_counts_for_what_it_leads_but_for_what_it_excepts() {
         leads: Leads::These(BTreeMap::from([(partition, Term(3))])),
         except: Vec::new(),
     });
-    assert_found(&evidence, CHECKER, "after it had promised");
+    assert_found(&evidence, CHECKER, "violating the closed timestamp");
     evidence.promised[0].except.push(partition);
     assert_silent(&evidence, CHECKER);
     evidence.promised[0].except.clear();

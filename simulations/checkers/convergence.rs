@@ -20,7 +20,7 @@ pub(crate) fn check(study: &Study<'_>, report: &mut Report) {
         // Nobody waited: the regions may well differ.
         Settled::NotAsked => return,
         Settled::Never { bound, detail } => report.add(format!(
-            "the regions did not settle within {} s: {detail}",
+            "the regions did not converge within {} s: {detail}",
             bound.as_secs_f64()
         )),
         Settled::After(_) => {}
@@ -36,7 +36,7 @@ pub(crate) fn check(study: &Study<'_>, report: &mut Report) {
             report,
         };
         pair.compare_bytes("rows", &ours.rows, &theirs.rows, row_name);
-        pair.compare_bytes("listing index", &ours.names, &theirs.names, listing_name);
+        pair.compare_bytes("listing indexes", &ours.names, &theirs.names, listing_name);
         pair.compare("vectors", &vectors(ours), &vectors(theirs));
         pair.compare("digest roots", &ours.digest_root, &theirs.digest_root);
         pair.compare("digests", &ours.digests, &theirs.digests);
@@ -84,13 +84,15 @@ impl Pair<'_> {
             let difference = match theirs.get(key) {
                 Some(other) if other == value => continue,
                 Some(_) => format!("{first} and {second} have different bytes for {}", name(key)),
-                None => format!("{first} has {}, {second} has not", name(key)),
+                None => format!("{first} has {}, but {second} does not", name(key)),
             };
             report.add(format!("the {what} differ: {difference}"));
         }
         for key in theirs.keys().filter(|key| !ours.contains_key(*key)) {
             let key = name(key);
-            report.add(format!("the {what} differ: {second} has {key}, {first} has not"));
+            report.add(format!(
+                "the {what} differ: {second} has {key}, but {first} does not"
+            ));
         }
     }
 }

@@ -49,7 +49,7 @@ fn acknowledged(study: &Study<'_>, report: &mut Report) -> HashMap<ChangeNumber,
             && acknowledged.insert(change, delta).is_some()
         {
             report.add(format!(
-                "{} was acknowledged with {}, which another addition was acknowledged with",
+                "{} was acknowledged with {}, which also acknowledged another addition",
                 OperationName(operation),
                 change_name(journal, change)
             ));
@@ -70,7 +70,7 @@ fn acknowledged(study: &Study<'_>, report: &mut Report) -> HashMap<ChangeNumber,
         let is_in_time = |asked: &mut Moment| logged_at.is_some_and(|at| *asked <= at);
         if asked_for.and_then(|moments| moments.pop_if(is_in_time)).is_none() {
             report.add(format!(
-                "{} adds {}, which nobody asked for, or not so often",
+                "{} adds {}, which is unrequested or a duplicate",
                 change_name(journal, change),
                 facts.amount
             ));
@@ -102,7 +102,8 @@ fn check_sums(study: &Study<'_>, asked: &HashMap<ChangeNumber, i64>, report: &mu
                 && i128::from(*total) != sum
             {
                 report.add(format!(
-                    "in the end {region} shows {total} for {}; the additions that no reset had seen come to {sum}",
+                    "final read in {region} returned {total} for {}; the additions not observed \
+                     by a reset sum to {sum}",
                     RecordName(record.id)
                 ));
             }
@@ -129,7 +130,8 @@ fn check_from_outside(evidence: &Evidence, report: &mut Report) {
                     && !sums.have(i128::from(*total))
                 {
                     report.add(format!(
-                        "in the end {region} shows {total} for {}; acknowledged are {}, and {:?} may count or not",
+                        "final read in {region} returned {total} for {}; expected {} plus any \
+                         subset of {:?}",
                         RecordName(record),
                         sums.certain,
                         sums.possible
@@ -148,7 +150,7 @@ fn check_from_outside(evidence: &Evidence, report: &mut Report) {
             let (lowest, highest) = Sums::at(&operations, read).range();
             if !(lowest..=highest).contains(&i128::from(*total)) {
                 report.add(format!(
-                    "{} shows {total}, when it can have been {lowest} to {highest}",
+                    "{} returned {total}, outside the possible range {lowest} to {highest}",
                     OperationName(read)
                 ));
             }

@@ -24,8 +24,8 @@ fn totals_that_do_not_add_what_was_asked_are_found() {
         };
     });
     show(&mut evidence, "counter/a", &Shown::Total(4));
-    assert_found(&evidence, CHECKER, "come to 7");
-    assert_found(&evidence, "durability", "is something else");
+    assert_found(&evidence, CHECKER, "sum to 7");
+    assert_found(&evidence, "durability", "does not match the request");
 }
 
 #[test]
@@ -36,7 +36,7 @@ fn two_additions_acknowledged_with_one_change_are_found() {
     let mut second = evidence.operations[0].clone();
     second.id = OperationId(1);
     evidence.operations.push(second);
-    assert_found(&evidence, CHECKER, "which another addition was acknowledged with");
+    assert_found(&evidence, CHECKER, "which also acknowledged another addition");
 }
 
 /// Asserts what can be shown in the end, from outside.
@@ -50,7 +50,7 @@ fn assert_possible(script: impl Fn(&mut Cluster), possible: &[i64], impossible: 
     }
     for total in impossible {
         show(&mut evidence, "counter/a", &Shown::Total(*total));
-        assert_found(&evidence, CHECKER, "may count or not");
+        assert_found(&evidence, CHECKER, "plus any subset of");
     }
 }
 
@@ -103,7 +103,7 @@ fn from_outside_reads_show_what_was_acknowledged_before_and_nothing_twice() {
         if is_possible {
             assert_silent(&evidence, CHECKER);
         } else {
-            assert_found(&evidence, CHECKER, "when it can have been");
+            assert_found(&evidence, CHECKER, "outside the possible range");
         }
     }
 }

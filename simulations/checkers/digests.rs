@@ -13,7 +13,7 @@ pub(crate) fn check(study: &Study<'_>, report: &mut Report) {
         // Empty where nobody could look inside.
         if answered != scanned && !scanned.is_empty() {
             report.add(format!(
-                "the digests of the partitions in {region} are {answered:?}; a scan of its rows gives {scanned:?}"
+                "{region} reports partition digests {answered:?}; a scan of its rows gives {scanned:?}"
             ));
         }
         let sums = answered
@@ -21,14 +21,14 @@ pub(crate) fn check(study: &Study<'_>, report: &mut Report) {
             .map(|text| u128::from_str_radix(text, 16).map(DigestSum));
         match sums.collect::<Result<Vec<_>, _>>() {
             Err(_) => report.add(format!(
-                "{region} answers digests that are no hexadecimal numbers: {answered:?}"
+                "{region} reports digests that are not valid hexadecimal: {answered:?}"
             )),
             Ok(sums) if sums.is_empty() => {}
             Ok(sums) => {
                 let root = hex::encode(&combined_root(&sums));
                 if root != last.digest_root {
                     report.add(format!(
-                        "the root of {region} is {}; its digests come to {root}",
+                        "{region} reports root digest {}; its partition digests combine to {root}",
                         last.digest_root
                     ));
                 }

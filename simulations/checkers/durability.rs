@@ -32,10 +32,10 @@ pub(crate) fn check(study: &Study<'_>, report: &mut Report) {
         match effect {
             Effect::NotSaid => {}
             Effect::Missing => report.add(format!(
-                "{name} was acknowledged, but its version is in no region's log"
+                "{name} was acknowledged, but its version is missing from all logs"
             )),
             Effect::Nothing if always_changes(&operation.action) => report.add(format!(
-                "{name} was acknowledged without a version, but always changes something"
+                "{name} was acknowledged without a version, but cannot be a no-op"
             )),
             Effect::Nothing => {}
             Effect::Change(change) => {
@@ -64,13 +64,13 @@ fn check_change(journal: &Journal<'_>, operation: &Operation, change: ChangeNumb
     if facts.version.region != operation.region {
         let change = change_name(journal, change);
         report.add(format!(
-            "{name} was acknowledged by another region than has made {change}"
+            "{name} was acknowledged by a region other than the origin of {change}"
         ));
     }
     if !is_what_was_asked(journal, &operation.action, change) {
         let change = change_name(journal, change);
         report.add(format!(
-            "{name} was acknowledged, but {change} is something else: {:?}",
+            "{name} was acknowledged, but {change} does not match the request: {:?}",
             facts.delta
         ));
     }
@@ -81,7 +81,7 @@ fn check_change(journal: &Journal<'_>, operation: &Operation, change: ChangeNumb
             "{name} was acknowledged before it was durable at {durable_at}"
         )),
         _ => report.add(format!(
-            "{name} was acknowledged, but is not in the log of its region"
+            "{name} was acknowledged, but is missing from its region's log"
         )),
     }
 }
@@ -148,7 +148,7 @@ fn check_spread(study: &Study<'_>, operation: &Operation, change: ChangeNumber, 
         };
         if !is_here {
             report.add(format!(
-                "{} was acknowledged and never reached {region}: its vector is {vector:?}, and it lacks {}",
+                "{} was acknowledged but never reached {region}: version vector {vector:?} is missing {}",
                 OperationName(operation),
                 change_name(&study.journal, change)
             ));
@@ -184,11 +184,11 @@ fn check_ledgers(study: &Study<'_>, report: &mut Report) {
             match ledger.get(&name) {
                 None if joined.contains(&(*region, facts.partition)) => {}
                 None => report.add(format!(
-                    "{} lost against a concurrent change and is not in the ledger of {region}",
+                    "{} lost to a concurrent change but is missing from the conflict log in {region}",
                     change_name(journal, loser)
                 )),
                 Some(value) if value.cloned() != bytes_of(journal, loser) => report.add(format!(
-                    "{} is in the ledger of {region} with other bytes: {value:?}",
+                    "{} has the wrong value in the conflict log in {region}: {value:?}",
                     change_name(journal, loser)
                 )),
                 Some(_) => {}
@@ -260,7 +260,7 @@ fn check_made_up(journal: &Journal<'_>, region: RegionId, last: &FinalRegion, re
         });
         if !is_real {
             report.add(format!(
-                "the ledger of {region} has what nobody has written: {entry:?}"
+                "the conflict log in {region} has an entry that was never written: {entry:?}"
             ));
         }
     }

@@ -38,8 +38,9 @@ pub(crate) fn check(evidence: &Evidence, report: &mut Report) {
             for operation in &operations {
                 if let Some(lost) = scene.what_is_lost(operation) {
                     report.add(format!(
-                        "{} was acknowledged, but in the end {region} does not show {lost}, no ledger has it, and \
-                         nothing that is left can have seen it: {shown:?}",
+                        "{} was acknowledged, but the final read in {region} is missing {lost}, \
+                         which is not in a conflict log and cannot have been superseded: \
+                         {shown:?}",
                         OperationName(operation)
                     ));
                 }

@@ -43,7 +43,7 @@ fn what_was_logged_is_what_was_asked() {
     ] {
         let mut evidence = evidence.clone();
         evidence.operations[id].action = action;
-        assert_found(&evidence, CHECKER, "is something else");
+        assert_found(&evidence, CHECKER, "does not match the request");
     }
     answer(&mut evidence, register).version = None;
     assert_found(&evidence, CHECKER, "without a version");
@@ -58,9 +58,17 @@ fn ledgers_hold_what_has_lost_with_its_bytes_and_nothing_else() {
         ..losers[0].clone()
     };
     losers.push(made_up);
-    assert_found(&evidence, CHECKER, "the ledger of us has what nobody has written");
+    assert_found(
+        &evidence,
+        CHECKER,
+        "the conflict log in us has an entry that was never written",
+    );
     last(&mut evidence, "us").losers[0].value = Some(Bytes::from_static(b"other"));
-    assert_found(&evidence, CHECKER, "in the ledger of us with other bytes");
+    assert_found(
+        &evidence,
+        CHECKER,
+        "has the wrong value in the conflict log in us",
+    );
 }
 
 #[test]
@@ -80,7 +88,7 @@ fn a_loser_that_a_later_write_had_seen_is_in_the_ledgers_of_those_who_compared()
     assert_silent(&evidence, CHECKER);
     let us = &mut last(&mut evidence, "us").losers;
     us.retain(|entry| entry.value != lost);
-    assert_found(&evidence, CHECKER, "not in the ledger of us");
+    assert_found(&evidence, CHECKER, "missing from the conflict log in us");
 }
 
 // --- from outside
@@ -98,7 +106,7 @@ fn from_outside_a_write_that_is_gone_though_nothing_came_after_it_is_found() {
     assert_silent(&evidence, CHECKER);
     for shown in [value("old"), Shown::Absent] {
         show(&mut evidence, "register/a", &shown);
-        assert_found(&evidence, CHECKER, "does not show new");
+        assert_found(&evidence, CHECKER, "is missing new");
     }
 }
 
@@ -110,7 +118,7 @@ fn from_outside_a_loser_must_be_in_a_ledger_if_the_winner_cannot_have_seen_it() 
     assert_silent(&evidence, CHECKER);
     evidence.operations[0].started = moment(100);
     evidence.operations[0].ended = Some(moment(101));
-    assert_found(&evidence, CHECKER, "does not show loser");
+    assert_found(&evidence, CHECKER, "is missing loser");
 }
 
 #[test]
@@ -124,7 +132,7 @@ fn from_outside_a_write_of_higher_version_cannot_have_been_superseded_by_a_lower
     let mut evidence = from_outside(cluster.finish());
     assert_silent(&evidence, CHECKER);
     show(&mut evidence, "register/a", &value("low"));
-    assert_found(&evidence, CHECKER, "does not show high");
+    assert_found(&evidence, CHECKER, "is missing high");
 }
 
 #[test]
@@ -136,9 +144,9 @@ fn from_outside_members_and_fields_that_nobody_can_have_removed_are_there() {
     let mut evidence = from_outside(cluster.finish());
     assert_silent(&evidence, CHECKER);
     show(&mut evidence, "set/a", &all_members(&[]));
-    assert_found(&evidence, CHECKER, "does not show m");
+    assert_found(&evidence, CHECKER, "is missing m");
     show(&mut evidence, "map/a", &all_fields(&[]));
-    assert_found(&evidence, CHECKER, "does not show f = 1");
+    assert_found(&evidence, CHECKER, "is missing f = 1");
     // Somebody may have removed them after all.
     for (position, action) in [members(&[], &["m"]), fields(&[], &["f"])]
         .into_iter()

@@ -39,7 +39,7 @@ fn each_difference_between_regions_is_found() {
             let mut values = last(evidence, "us").rows.values_mut();
             *values.next().unwrap() = Bytes::from_static(b"other");
         }),
-        ("listing index differ: us has", |evidence| {
+        ("listing indexes differ: us has", |evidence| {
             last(evidence, "ap").names.pop_first();
         }),
         ("vectors differ", |evidence| last(evidence, "us").vectors.clear()),
@@ -53,10 +53,10 @@ fn each_difference_between_regions_is_found() {
             let reads = &mut last(evidence, "us").reads;
             reads.insert(record("register/a"), Shown::Absent);
         }),
-        ("within 30 s: us lacks a commit", |evidence| {
+        ("within 30 s: us is missing a commit", |evidence| {
             evidence.settled = Settled::Never {
                 bound: Duration::from_secs(30),
-                detail: "us lacks a commit".to_owned(),
+                detail: "us is missing a commit".to_owned(),
             };
         }),
     ];
@@ -69,10 +69,10 @@ fn digests_that_are_not_those_of_the_rows_are_found() {
         ("a scan of its rows gives", |evidence| {
             last(evidence, "eu").scanned_digests.swap(0, 1);
         }),
-        ("its digests come to", |evidence| {
+        ("its partition digests combine to", |evidence| {
             last(evidence, "eu").digest_root = "00".repeat(32);
         }),
-        ("no hexadecimal numbers", |evidence| {
+        ("not valid hexadecimal", |evidence| {
             last(evidence, "eu").digests[0] = "nothing".to_owned();
         }),
     ];
@@ -126,9 +126,13 @@ fn a_region_gets_better_after_a_calm_and_by_recovering() {
     ];
     assert_silent(&history(&well), "health");
     let too_soon = [(0, Healthy, Degraded), (2999, Degraded, Healthy)];
-    assert_found(&history(&too_soon), "health", "less than its calm");
+    assert_found(
+        &history(&too_soon),
+        "health",
+        "less than its stabilization period",
+    );
     let not_recovered = [(0, Healthy, Unhealthy), (4000, Unhealthy, Healthy)];
-    assert_found(&history(&not_recovered), "health", "did not recover");
+    assert_found(&history(&not_recovered), "health", "skipped the recovering state");
     let often: Vec<_> = (0..19).map(|ms| (ms, Recovering, Recovering)).collect();
     assert_found(&history(&often), "health", "more than");
 }

@@ -71,28 +71,29 @@ impl<'a> Expected<'a> {
                 Ok(decoded) => decoded,
                 Err(error) => {
                     report.add(format!(
-                        "in the end {region} holds a row that does not decode: {error}"
+                        "final state in {region} has a row that does not decode: {error}"
                     ));
                     continue;
                 }
             };
             let Some(number) = unseen.remove(&id) else {
                 report.add(format!(
-                    "in the end {region} holds a row that no change has left: {id:?}: {row:?}"
+                    "final state in {region} has an unexpected row {id:?}: {row:?}"
                 ));
                 continue;
             };
             let (held, wanted) = (holds(&row), self.holds(number));
             if held != wanted {
                 report.add(format!(
-                    "in the end {region} holds for {id:?}: {held:?}; its changes come to {wanted:?}"
+                    "final state in {region} has the wrong content for {id:?}: {held:?}; \
+                     expected {wanted:?}"
                 ));
             }
         }
         for (id, number) in unseen {
             let wanted = self.holds(number);
             report.add(format!(
-                "in the end {region} has no row for {id:?}; its changes come to {wanted:?}"
+                "final state in {region} has no row for {id:?}; expected {wanted:?}"
             ));
         }
     }
@@ -109,7 +110,7 @@ impl<'a> Expected<'a> {
             let held = held.map(|bytes| decode_summary(bytes));
             if held != Some(Ok(wanted.clone())) {
                 report.add(format!(
-                    "in the end {region} lists {} as {held:?}; its rows come to {wanted:?}",
+                    "final index in {region} lists {} as {held:?}; expected the summary {wanted:?}",
                     RecordName(id)
                 ));
             }
@@ -117,7 +118,7 @@ impl<'a> Expected<'a> {
         let names = last.names.len();
         if names != listed {
             report.add(format!(
-                "in the end {region} lists {names} records; there are {listed}"
+                "final index in {region} lists {names} records; expected {listed}"
             ));
         }
     }
@@ -129,7 +130,7 @@ impl<'a> Expected<'a> {
             let Some(number) = journal.record_number(id) else {
                 if !expectation.is_nothing() {
                     report.add(format!(
-                        "in the end {region} shows {shown:?} for {name}, which nobody has changed"
+                        "final read in {region} returned {shown:?} for {name}, which was never written"
                     ));
                 }
                 continue;
@@ -137,7 +138,7 @@ impl<'a> Expected<'a> {
             let parts = expectation.parts().into_iter();
             for part in parts.filter(|part| journal.part(number, part).is_none()) {
                 report.add(format!(
-                    "in the end {region} shows {part:?} in {name}, which nobody has added"
+                    "final read in {region} returned {part:?} in {name}, which was never added"
                 ));
             }
             for row in &journal.record(number).rows {
@@ -145,7 +146,7 @@ impl<'a> Expected<'a> {
                 if !expectation.fits(journal, facts, Some(&self.states[row.0])) {
                     let (part, wanted) = (facts.sub_key.unwrap_or_default(), self.holds(*row));
                     report.add(format!(
-                        "in the end {region} shows {shown:?} for {name} {part}; its changes come to {wanted:?}"
+                        "final read in {region} returned {shown:?} for {name} {part}; expected {wanted:?}"
                     ));
                 }
             }

@@ -37,11 +37,11 @@ fn rows_and_listings_that_do_not_fit_the_logs_are_found() {
         ("as None", |last| {
             last.names.pop_first();
         }),
-        ("its rows come to", |last| {
+        ("expected the summary", |last| {
             let first = last.names.values().next().unwrap().clone();
             last.names.values_mut().for_each(|value| value.clone_from(&first));
         }),
-        ("records; there are", |last| {
+        ("records; expected", |last| {
             let name = Bytes::from_static(b"\x04shop\x01other");
             last.names.insert(name, Bytes::from_static(b"x"));
         }),
@@ -68,6 +68,6 @@ fn reads_that_do_not_fit_the_logs_are_found() {
     ] {
         let mut evidence = everything();
         show(&mut evidence, name, &shown);
-        assert_found(&evidence, CHECKER, "shows");
+        assert_found(&evidence, CHECKER, "returned");
     }
 }

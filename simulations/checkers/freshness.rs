@@ -57,7 +57,8 @@ fn check_read(
     for (write, ended, change) in before.filter(|(.., change)| !is_shown(*change)) {
         if (read.promise, write.promise) == (Promise::Majority, Promise::Majority) {
             report.add(format!(
-                "{} at global_quorum shows a state without {}, acknowledged at global_quorum before",
+                "{} at global_quorum returned a state without {}, previously acknowledged at \
+                 global_quorum",
                 OperationName(read),
                 change_name(journal, *change)
             ));
@@ -66,7 +67,8 @@ fn check_read(
         let is_bound = read.promise != Promise::Node || write.region != read.region;
         if is_bound && known_by.is_some_and(|known_by| ended.elapsed() < known_by) {
             report.add(format!(
-                "{} claims to be no older than {staleness:?} and shows a state without {}, acknowledged at {ended}",
+                "{} reported a staleness of at most {staleness:?} but returned a state without \
+                 {}, acknowledged at {ended}",
                 OperationName(read),
                 change_name(journal, *change)
             ));

@@ -30,7 +30,7 @@ fn check_history(history: &HealthHistory, report: &mut Report) {
     // `>`: the bound itself may be reached.
     if history.transitions.len() as u128 > bound {
         report.add(format!(
-            "{region} changed its state {} times within {:?}, more than {bound}: {:?}",
+            "{region} changed state {} times within {:?}, more than {bound}: {:?}",
             history.transitions.len(),
             history.lasted,
             history.transitions
@@ -51,14 +51,15 @@ fn check_history(history: &HealthHistory, report: &mut Report) {
         if is_better && stayed_ms < calm_ms {
             let state = left.from.name();
             report.add(format!(
-                "{region} was {state} for {stayed_ms} ms only, less than its calm of {calm_ms} ms: {pair:?}"
+                "{region} was {state} for only {stayed_ms} ms, less than its stabilization \
+                 period of {calm_ms} ms: {pair:?}"
             ));
         }
         if left.from == RegionState::Unhealthy && left.to != RegionState::Recovering {
-            report.add(format!("{region} did not recover: {pair:?}"));
+            report.add(format!("{region} skipped the recovering state: {pair:?}"));
         }
         if entered.to != left.from {
-            report.add(format!("{region} has changed its state unseen: {pair:?}"));
+            report.add(format!("{region} made an unrecorded state transition: {pair:?}"));
         }
     }
 }

@@ -34,8 +34,8 @@ fn a_new_home_shows_what_the_old_one_has_answered() {
         })
     };
     assert_accepted(moved(true));
-    assert_found(&moved(false), "linearizability", "shows Absent");
-    assert_found(&from_outside(moved(false)), "linearizability", "no order");
+    assert_found(&moved(false), "linearizability", "returned Absent");
+    assert_found(&from_outside(moved(false)), "linearizability", "no linearization");
     // Two regions that answer for themselves may differ.
     let apart = promising(moved(false), Promise::Region);
     assert_silent(&apart, "linearizability");
@@ -66,7 +66,7 @@ fn what_nobody_has_answered_may_have_been_done_at_any_home_but_not_twice() {
         evidence
     };
     assert_silent(&unanswered(1), "phantom_writes");
-    assert_found(&unanswered(2), "phantom_writes", "or not so often");
+    assert_found(&unanswered(2), "phantom_writes", "or a duplicate");
     let of_a_region = promising(unanswered(1), Promise::Region);
-    assert_found(&of_a_region, "phantom_writes", "nobody asked for");
+    assert_found(&of_a_region, "phantom_writes", "is unrequested");
 }

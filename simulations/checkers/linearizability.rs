@@ -87,7 +87,7 @@ impl Scene<'_> {
             })
             .unwrap_or_default();
         Some(format!(
-            "shows {:?} ({:?}, {:?}), which the log of its region has at no place in its time{window}",
+            "returned {:?} ({:?}, {:?}), which matches no log position in its window{window}",
             answer.shown, answer.version, answer.tag
         ))
     }
@@ -104,7 +104,7 @@ impl Scene<'_> {
         // `<=`: what was visible before it began came before it.
         (place <= window.lower).then(|| {
             format!(
-                "is at place {place} of the log, and {} commits were known to be visible before it began",
+                "is at log position {place}, but {} commits were known to be visible before it started",
                 window.lower
             )
         })
@@ -115,7 +115,8 @@ impl Scene<'_> {
         let held = self.held(before);
         (self.meets(&held) == Some(false)).then(|| {
             format!(
-                "was done though its precondition did not hold: right before {} there was {held}",
+                "was applied although its precondition did not hold: immediately before {} the \
+                 row held {held}",
                 change_name(&self.study.journal, change)
             )
         })
@@ -145,7 +146,9 @@ impl Scene<'_> {
         let after = self.replay?.after(&self.study.journal, change)?;
         match (&answer.shown, after) {
             (Shown::Total(shown), Shows::Total(total)) if i128::from(*shown) != *total => {
-                return Some(format!("shows {shown}; right after it the counter was {total}"));
+                return Some(format!(
+                    "returned {shown}, but the counter was {total} after the write"
+                ));
             }
             _ => {}
         }
@@ -155,11 +158,15 @@ impl Scene<'_> {
             RecordType::Counter => return None,
             RecordType::Set => match self.held(Some(after)) {
                 Held::Tagged(tag) => tag,
-                held => return Some(format!("shows the tag {tag:?}; right after it there was {held}")),
+                held => {
+                    return Some(format!(
+                        "returned tag {tag:?}, but the row held {held} after the write"
+                    ));
+                }
             },
             _ => self.study.journal.change(change).version.to_string(),
         };
-        (tag != expected).then(|| format!("shows the tag {tag:?}; that of what it wrote is {expected}"))
+        (tag != expected).then(|| format!("returned tag {tag:?}, but the written version has tag {expected}"))
     }
 
     /// What was removed was not there any more when the additions of the same request were made.
@@ -175,7 +182,7 @@ impl Scene<'_> {
         self.removed_parts().iter().find_map(|part| {
             let row = journal.part(window.record, part)?;
             let held = self.replay?.beside(row, place, first_addition)?;
-            (!held.live().is_empty()).then(|| format!("left {part:?} there, which it should have removed"))
+            (!held.live().is_empty()).then(|| format!("failed to remove {part:?}"))
         })
     }
 
@@ -210,7 +217,7 @@ impl Scene<'_> {
         };
         held.iter()
             .all(|held| self.meets(held) == Some(false))
-            .then(|| "found nothing to change, so its precondition did not hold".to_owned())
+            .then(|| "succeeded as a no-op, so its precondition did not hold".to_owned())
     }
 
     /// Where there was nothing to change, what should have been deleted, reset or removed was not there at some time.
@@ -222,16 +229,17 @@ impl Scene<'_> {
         };
         let mut held = self.held_meanwhile().into_iter();
         let (is_explained, what) = match &self.operation.action {
-            Action::Delete { .. } => (held.any(|held| matches!(held, Held::Nothing)), "to delete"),
-            Action::Reset => (held.any(|held| total(&held) == Some(0)), "to reset"),
+            Action::Delete { .. } => (held.any(|held| matches!(held, Held::Nothing)), "delete"),
+            Action::Reset => (held.any(|held| total(&held) == Some(0)), "reset"),
             Action::Add { .. } => {
                 let shown = self.operation.answer().map(|answer| &answer.shown);
                 let is_shown = |held| matches!(shown, Some(Shown::Total(shown)) if total(&held) == Some(i128::from(*shown)));
-                (held.any(is_shown), "to add, at a value")
+                (held.any(is_shown), "add")
             }
             _ => return self.check_nothing_removed(),
         };
-        (!is_explained).then(|| format!("found nothing {what}, which the record never had in its time"))
+        (!is_explained)
+            .then(|| format!("was a no-op {what}, which matches no state of the record in its window"))
     }
 
     fn check_nothing_removed(&self) -> Option<String> {
@@ -249,7 +257,7 @@ impl Scene<'_> {
         };
         let part = self.removed_parts().iter().find(was_always_there)?;
         Some(format!(
-            "found nothing to remove, but {part:?} was there all the time"
+            "found nothing to remove, but {part:?} was present throughout"
         ))
     }
 
@@ -263,7 +271,7 @@ impl Scene<'_> {
         // refusal.
         let held = self.held_meanwhile();
         let always_held = held.iter().all(|held| self.meets(held) == Some(true));
-        always_held.then(|| "was refused though its precondition held all the time".to_owned())
+        always_held.then(|| "was rejected although its precondition held throughout".to_owned())
     }
 }
 

@@ -37,8 +37,12 @@ fn stale_early_and_wrong_reads_are_found() {
     ] {
         let mut evidence = evidence.clone();
         set_shown(&mut evidence, id, &shown);
-        assert_found(&evidence, CHECKER, "at no place in its time");
-        assert_found(&from_outside(evidence), CHECKER, "no order of the 6 operations");
+        assert_found(&evidence, CHECKER, "matches no log position in its window");
+        assert_found(
+            &from_outside(evidence),
+            CHECKER,
+            "no linearization of the 6 operations",
+        );
     }
 }
 
@@ -65,8 +69,8 @@ fn of_two_reads_one_after_the_other_the_second_shows_nothing_older() {
     let mut evidence = cluster.finish();
     assert_silent(&evidence, CHECKER);
     set_shown(&mut evidence, read, &value("old"));
-    assert_found(&evidence, CHECKER, "at no place in its time");
-    assert_found(&from_outside(evidence), CHECKER, "no order");
+    assert_found(&evidence, CHECKER, "matches no log position in its window");
+    assert_found(&from_outside(evidence), CHECKER, "no linearization");
 }
 
 #[test]
@@ -74,10 +78,10 @@ fn versions_and_tags_are_those_of_what_was_shown_or_written() {
     let (evidence, [write, read, ..]) = register();
     let mut wrong = evidence.clone();
     answer(&mut wrong, read).version.as_mut().unwrap().hlc = Hlc(1);
-    assert_found(&wrong, CHECKER, "at no place in its time");
+    assert_found(&wrong, CHECKER, "matches no log position in its window");
     for (id, part) in [
-        (read, "at no place in its time"),
-        (write, "that of what it wrote is"),
+        (read, "matches no log position in its window"),
+        (write, "the written version has tag"),
     ] {
         let mut wrong = evidence.clone();
         answer(&mut wrong, id).tag = Some("\"other\"".to_owned());
@@ -111,7 +115,7 @@ fn parts_and_totals_are_judged_by_the_log_too() {
     ] {
         let mut evidence = evidence.clone();
         answer(&mut evidence, id).shown = shown;
-        assert_found(&evidence, CHECKER, "shows");
+        assert_found(&evidence, CHECKER, "returned");
     }
 }
 
@@ -143,7 +147,7 @@ fn a_write_whose_precondition_did_not_hold_is_found() {
         demand(&mut evidence, id, demanded);
         assert_found(&evidence, CHECKER, "its precondition did not hold");
         if is_seen_outside {
-            assert_found(&from_outside(evidence), CHECKER, "no order");
+            assert_found(&from_outside(evidence), CHECKER, "no linearization");
         }
     }
 }
@@ -158,7 +162,7 @@ fn a_precondition_that_was_refused_though_it_held_is_found() {
         operation.outcome = refused(412);
         operation.started = moment(at);
         operation.ended = Some(moment(at));
-        assert_found(&evidence, CHECKER, "though its precondition held all the time");
+        assert_found(&evidence, CHECKER, "although its precondition held throughout");
     }
 }
 
@@ -189,7 +193,7 @@ fn a_tag_that_a_read_has_shown_is_a_precondition_once() {
     // Had the first of the two been refused, the second would have had to be done.
     let mut wrong = from_outside(evidence.clone());
     wrong.operations[done].outcome = refused(412);
-    assert_found(&wrong, CHECKER, "no order");
+    assert_found(&wrong, CHECKER, "no linearization");
     assert_accepted(evidence);
 }
 
@@ -203,7 +207,7 @@ fn removals_that_left_or_did_not_find_what_was_there_are_found() {
     assert_silent(&evidence, CHECKER);
     let mut wrong = evidence.clone();
     wrong.operations[change].action = members(&["o"], &["m", "n"]);
-    assert_found(&wrong, CHECKER, "left \"n\" there");
+    assert_found(&wrong, CHECKER, "failed to remove \"n\"");
     let mut wrong = evidence;
     wrong.operations[nothing].action = members(&[], &["n"]);
     assert_found(&wrong, CHECKER, "found nothing to remove");
@@ -221,7 +225,7 @@ fn remote_writes_come_at_any_moment_and_are_judged_by_their_place_in_the_log() {
     for (id, shown) in [(before, value("us")), (after, Shown::Absent)] {
         let mut wrong = evidence.clone();
         set_shown(&mut wrong, id, &shown);
-        assert_found(&wrong, CHECKER, "at no place in its time");
+        assert_found(&wrong, CHECKER, "matches no log position in its window");
         // From outside nobody knows when it came.
         assert_silent(&from_outside(wrong), CHECKER);
     }

@@ -48,10 +48,7 @@ mod resurrection;
 mod resurrection_from_outside;
 mod session_guarantees;
 mod sessions_from_outside;
-#[allow(
-    dead_code,
-    reason = "histories that were recorded over HTTP have no use for it"
-)]
+#[allow(dead_code, reason = "not used for histories recorded over HTTP")]
 pub(crate) mod situations;
 mod study;
 mod watermarks;

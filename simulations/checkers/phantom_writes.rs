@@ -119,7 +119,7 @@ fn check_logs(study: &Study<'_>, report: &mut Report) {
         // `<=`: it may be durable at the moment at which it was sent.
         if moments.partition_point(|moment| at.is_none_or(|at| *moment <= at)) < *count {
             report.add(format!(
-                "{} does what nobody asked for in {region}, or not so often by then: {:?}",
+                "{} is unrequested in {region} at that time, or a duplicate: {:?}",
                 change_name(journal, change),
                 journal.change(change).delta
             ));
@@ -138,7 +138,7 @@ fn check_shown(evidence: &Evidence, report: &mut Report) {
             };
             for what in written.made_up(shown, Some(read)) {
                 report.add(format!(
-                    "{} shows {what}, which nobody had begun to write",
+                    "{} returned {what}, which had not been written yet",
                     OperationName(read)
                 ));
             }
@@ -147,7 +147,7 @@ fn check_shown(evidence: &Evidence, report: &mut Report) {
             let shown = last.reads.get(record);
             for what in shown.into_iter().flat_map(|shown| written.made_up(shown, None)) {
                 report.add(format!(
-                    "in the end {region} shows {what} of {}, which nobody has written",
+                    "final read in {region} returned {what} for {}, which was never written",
                     RecordName(record)
                 ));
             }

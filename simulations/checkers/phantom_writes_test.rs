@@ -36,7 +36,7 @@ fn what_was_refused_and_is_in_a_log_is_found() {
         evidence.operations[id].outcome = Outcome::Unknown { status: None };
         assert_silent(&evidence, CHECKER);
         evidence.operations[id].outcome = refused(503);
-        assert_found(&evidence, CHECKER, "does what nobody asked for in eu");
+        assert_found(&evidence, CHECKER, "is unrequested in eu");
     }
 }
 
@@ -45,10 +45,10 @@ fn what_was_done_earlier_or_elsewhere_than_it_was_asked_for_is_found() {
     let (evidence, [id, ..]) = all_kinds();
     let mut early = evidence.clone();
     early.operations[id].started = moment(50);
-    assert_found(&early, CHECKER, "by then");
+    assert_found(&early, CHECKER, "at that time");
     let mut elsewhere = evidence;
     elsewhere.operations[id].region = region("us");
-    assert_found(&elsewhere, CHECKER, "nobody asked for in eu");
+    assert_found(&elsewhere, CHECKER, "is unrequested in eu");
 }
 
 #[test]
@@ -62,7 +62,7 @@ fn what_was_shown_and_never_written_is_found() {
     ] {
         let mut evidence = evidence.clone();
         show(&mut evidence, name, &shown);
-        assert_found(&evidence, CHECKER, "which nobody has written");
+        assert_found(&evidence, CHECKER, "which was never written");
     }
 }
 
@@ -90,9 +90,9 @@ fn a_read_that_shows_what_was_written_after_it_or_refused_is_found() {
         let mut late = evidence.clone();
         late.operations[write].started = moment(90);
         late.operations[write].ended = Some(moment(91));
-        assert_found(&late, CHECKER, "which nobody had begun to write");
+        assert_found(&late, CHECKER, "which had not been written yet");
         let mut refusal = evidence.clone();
         refusal.operations[write].outcome = refused(503);
-        assert_found(&refusal, CHECKER, "which nobody had begun to write");
+        assert_found(&refusal, CHECKER, "which had not been written yet");
     }
 }

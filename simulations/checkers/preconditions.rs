@@ -58,8 +58,8 @@ impl fmt::Display for Held {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Nothing => f.write_str("nothing"),
-            Self::Tagged(tag) => write!(f, "something with the tag {tag:?}"),
-            Self::Total(total) => write!(f, "a counter with the value {total}"),
+            Self::Tagged(tag) => write!(f, "a value with tag {tag:?}"),
+            Self::Total(total) => write!(f, "a counter with value {total}"),
         }
     }
 }
@@ -79,7 +79,7 @@ impl<'a> ShownTags<'a> {
                 let known = *totals.entry((&operation.record, tag)).or_insert(*total);
                 if known != *total {
                     report.add(format!(
-                        "{} shows {total} with the tag {tag}, with which {known} was shown too",
+                        "{} returned {total} with tag {tag}, which was also used for value {known}",
                         OperationName(operation)
                     ));
                 }

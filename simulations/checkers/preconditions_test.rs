@@ -25,7 +25,7 @@ fn of_two_creates_of_a_member_the_second_that_is_done_is_found() {
     cluster.answer_all(&group);
     let mut evidence = cluster.finish();
     demand(&mut evidence, group[2], Condition::Absent);
-    assert_found(&evidence, CHECKER, "did not hold: right before change");
+    assert_found(&evidence, CHECKER, "did not hold: immediately before change");
     demand(&mut evidence, group[2], Condition::Present);
     assert_accepted(evidence);
 }
@@ -61,12 +61,12 @@ fn a_member_is_created_again_after_it_was_removed_and_each_of_them_has_a_tag() {
         (
             refusal,
             Condition::Present,
-            "though its precondition held all the time",
+            "although its precondition held throughout",
         ),
         (
             late,
             Condition::Present,
-            "though its precondition held all the time",
+            "although its precondition held throughout",
         ),
     ] {
         let mut evidence = evidence.clone();
@@ -76,7 +76,7 @@ fn a_member_is_created_again_after_it_was_removed_and_each_of_them_has_a_tag() {
     for id in [both, again] {
         let mut evidence = evidence.clone();
         answer(&mut evidence, id).tag = Some(other_tag.clone());
-        assert_found(&evidence, CHECKER, "shows");
+        assert_found(&evidence, CHECKER, "returned");
     }
     assert_accepted(evidence);
 }
@@ -98,7 +98,7 @@ fn a_compare_and_add_of_a_value_that_was_gone_is_found() {
         (
             refusal,
             Condition::Present,
-            "though its precondition held all the time",
+            "although its precondition held throughout",
         ),
     ] {
         let mut evidence = evidence.clone();
@@ -110,7 +110,7 @@ fn a_compare_and_add_of_a_value_that_was_gone_is_found() {
     let answer = answer(&mut wrong, done);
     assert_eq!(answer.shown, Shown::Total(7));
     answer.tag = Some(tag);
-    assert_found(&wrong, CHECKER, "with which");
+    assert_found(&wrong, CHECKER, "also used for value");
     assert_accepted(evidence);
 }
 
@@ -127,6 +127,6 @@ fn a_create_that_was_refused_before_anybody_had_touched_the_member_is_found() {
         operation.outcome = refused(412);
         operation.started = moment(1);
         operation.ended = Some(moment(1));
-        assert_found(&evidence, CHECKER, "though its precondition held all the time");
+        assert_found(&evidence, CHECKER, "although its precondition held throughout");
     }
 }

@@ -28,8 +28,8 @@ pub(crate) fn check(evidence: &Evidence, report: &mut Report) {
         let (operations, attempts) = attempts(operations);
         if let Verdict::Not { placed, stuck } = search(&attempts, STEPS_MAX) {
             report.add(format!(
-                "no order of the {} operations on {} in {region} explains what they show; after {placed} of them no \
-                 place is found for {}",
+                "no linearization of the {} operations on {} in {region} exists; after ordering \
+                 {placed} of them, the search could not place {}",
                 attempts.len(),
                 RecordName(record),
                 OperationName(operations[stuck])

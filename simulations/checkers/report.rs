@@ -31,7 +31,7 @@ impl Report {
     /// All that a checker of this name has found.
     pub(crate) fn into_violations(mut self, checker: &'static str) -> Vec<Violation> {
         if self.further > 0 {
-            let more = format!("and {} more like these", self.further);
+            let more = format!("and {} more violations", self.further);
             self.details.push(more);
         }
         let violation = |detail| Violation { checker, detail };
@@ -71,21 +71,21 @@ impl fmt::Display for OperationName<'_> {
         } = self.0;
         write!(
             f,
-            "operation {} (client {} in {region}, {action:?} of {}, {started} to ",
+            "operation {} (client {} in {region}, {action:?} on {}, {started} to ",
             id.0,
             client.0,
             RecordName(record),
         )?;
         match self.0.ended {
             Some(ended) => write!(f, "{ended}"),
-            None => f.write_str("no answer"),
+            None => f.write_str("no response"),
         }?;
         match &self.0.outcome {
             Outcome::Done(answer) => match answer.version {
                 Some(version) => write!(f, ", done, version {version})"),
                 None => f.write_str(", done)"),
             },
-            Outcome::Refused { status, code } => write!(f, ", refused with {status} {code})"),
+            Outcome::Refused { status, code } => write!(f, ", rejected with {status} {code})"),
             Outcome::Unknown { .. } => f.write_str(", outcome unknown)"),
         }
     }

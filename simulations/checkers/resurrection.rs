@@ -33,7 +33,8 @@ pub(crate) fn check(study: &Study<'_>, report: &mut Report) {
         for (record, shown) in &last.reads {
             for what in brought_back(journal, record, shown, &is_gone, &|_| true) {
                 report.add(format!(
-                    "in the end {region} shows {what} of {}, which was removed or replaced by somebody who had seen it",
+                    "final read in {region} returned {what} for {}, which was removed or \
+                     replaced by a change that observed it",
                     RecordName(record)
                 ));
             }
@@ -62,7 +63,8 @@ fn check_rows(study: &Study<'_>, is_gone: &dyn Fn(ChangeNumber) -> bool, report:
                 let change = by_dot.get(&(key.partition, dot)).copied();
                 if let Some(change) = change.filter(|change| is_gone(*change)) {
                     report.add(format!(
-                        "in the end {region} holds {}, which was removed or replaced by somebody who had seen it",
+                        "final state in {region} contains {}, which was removed or replaced by a \
+                         change that observed it",
                         change_name(journal, change)
                     ));
                 }
@@ -152,7 +154,7 @@ fn check_read(journal: &Journal<'_>, read: &Operation, window: &Window, report: 
     let is_here = |change: ChangeNumber| is_by(change, window.upper);
     for what in brought_back(journal, &read.record, &shown, &is_gone, &is_here) {
         report.add(format!(
-            "{} shows {what}, which its region had removed or replaced before it began",
+            "{} returned {what}, which its region had removed or replaced before the read started",
             OperationName(read)
         ));
     }

@@ -23,7 +23,7 @@ pub(crate) fn check(evidence: &Evidence, report: &mut Report) {
             };
             for (what, by) in scene.brought_back(shown, None, None) {
                 report.add(format!(
-                    "in the end {region} shows {what} of {}, which was gone after {by}",
+                    "final read in {region} returned {what} for {}, which was removed by {by}",
                     RecordName(record)
                 ));
             }
@@ -36,7 +36,7 @@ pub(crate) fn check(evidence: &Evidence, report: &mut Report) {
             };
             for (what, by) in scene.brought_back(&answer.shown, member, Some(read)) {
                 report.add(format!(
-                    "{} shows {what}, which was gone after {by}",
+                    "{} returned {what}, which was removed by {by}",
                     OperationName(read)
                 ));
             }

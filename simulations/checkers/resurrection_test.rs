@@ -42,7 +42,11 @@ fn a_read_after_the_removal_that_shows_it_is_found() {
     for (id, shown) in back {
         let mut evidence = evidence.clone();
         set_shown(&mut evidence, id, &shown);
-        assert_found(&evidence, CHECKER, "had removed or replaced before it began");
+        assert_found(
+            &evidence,
+            CHECKER,
+            "had removed or replaced before the read started",
+        );
         // While the removal is under way it may still be shown.
         let mut meanwhile = evidence.clone();
         meanwhile.operations[id].started = meanwhile.operations[5].started;
@@ -50,7 +54,7 @@ fn a_read_after_the_removal_that_shows_it_is_found() {
         // That us had the member when it removed it is not to be seen from outside.
         let mut evidence = from_outside(evidence);
         evidence.operations[1].region = region("us");
-        assert_found(&evidence, CHECKER, "which was gone after");
+        assert_found(&evidence, CHECKER, "which was removed by");
         // In another region the removal may come later.
         evidence.operations[id].region = region("eu");
         assert_silent(&evidence, CHECKER);
@@ -69,7 +73,7 @@ fn siblings_that_were_replaced_are_not_shown_again() {
     assert_silent(&evidence, CHECKER);
     let shown = answer(&mut evidence, siblings).shown.clone();
     show(&mut evidence, "siblings/a", &shown);
-    assert_found(&evidence, CHECKER, "shows one of register siblings/a");
+    assert_found(&evidence, CHECKER, "returned one for register siblings/a");
 }
 
 // --- from outside
@@ -81,7 +85,7 @@ fn from_outside_what_is_back_in_the_end_is_found_if_the_remover_had_seen_it() {
     for ((_, shown), name) in back.into_iter().zip(["register/a", "map/a"]) {
         let mut evidence = evidence.clone();
         show(&mut evidence, name, &shown);
-        assert_found(&evidence, CHECKER, "which was gone after");
+        assert_found(&evidence, CHECKER, "which was removed by");
         evidence
             .operations
             .retain(|operation| operation.action.is_write());
@@ -90,7 +94,7 @@ fn from_outside_what_is_back_in_the_end_is_found_if_the_remover_had_seen_it() {
     show(&mut evidence, "set/a", &all_members(&["m"]));
     assert_silent(&evidence, CHECKER);
     evidence.operations[1].region = region("us");
-    assert_found(&evidence, CHECKER, "which was gone after");
+    assert_found(&evidence, CHECKER, "which was removed by");
 }
 
 #[test]
@@ -104,5 +108,5 @@ fn from_outside_an_add_of_unknown_outcome_excuses_a_member() {
     show(&mut evidence, "set/a", &all_members(&["m"]));
     assert_silent(&evidence, CHECKER);
     evidence.operations.pop();
-    assert_found(&evidence, CHECKER, "which was gone after");
+    assert_found(&evidence, CHECKER, "which was removed by");
 }

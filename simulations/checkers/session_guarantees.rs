@@ -35,7 +35,8 @@ pub(crate) fn check(study: &Study<'_>, report: &mut Report) {
                 let is_unseen = |known: &ChangeNumber| *known != change && !journal.has_seen(change, *known);
                 if let Some(unseen) = session.find(partition, is_unseen) {
                     report.add(format!(
-                        "{} has not seen {}, which its session had written or been shown before",
+                        "{} does not causally follow {}, which its session had already written \
+                         or observed",
                         OperationName(operation),
                         change_name(journal, unseen)
                     ));
@@ -50,7 +51,8 @@ pub(crate) fn check(study: &Study<'_>, report: &mut Report) {
                 };
                 if let Some(unseen) = session.find(partition, is_missing) {
                     report.add(format!(
-                        "{} shows a state without {}, which its session had written or been shown before",
+                        "{} returned a state without {}, which its session had already written \
+                         or observed",
                         OperationName(operation),
                         change_name(journal, unseen)
                     ));

@@ -39,7 +39,7 @@ fn assert_needs_waiting(name: &str, steps: &[Step], part: &str) {
     if name != "counter/a" {
         assert_silent(&from_outside(run(name, steps, true)), CHECKER);
         let found = from_outside(run(name, steps, false));
-        assert_found(&found, CHECKER, "told its session of");
+        assert_found(&found, CHECKER, "its session observed");
     }
 }
 
@@ -53,9 +53,9 @@ fn a_read_that_lacks_what_the_session_has_written_or_been_shown_is_found() {
         ("counter/a", add(1), Action::Count),
     ] {
         let own = [(1, 0, write.clone()), (1, 1, read.clone())];
-        assert_needs_waiting(name, &own, "shows a state without");
+        assert_needs_waiting(name, &own, "returned a state without");
         let shown = [(9, 0, write), (1, 0, read.clone()), (1, 1, read)];
-        assert_needs_waiting(name, &shown, "shows a state without");
+        assert_needs_waiting(name, &shown, "returned a state without");
     }
     let older = [
         (8, 1, put("old")),
@@ -63,15 +63,15 @@ fn a_read_that_lacks_what_the_session_has_written_or_been_shown_is_found() {
         (1, 0, Action::Get),
         (1, 1, Action::Get),
     ];
-    assert_needs_waiting("register/a", &older, "shows a state without");
+    assert_needs_waiting("register/a", &older, "returned a state without");
 }
 
 #[test]
 fn a_write_that_has_not_seen_the_sessions_writes_and_reads_is_found() {
     let writes = [(1, 0, put("first")), (1, 1, put("second"))];
-    assert_needs_waiting("register/a", &writes, "has not seen");
+    assert_needs_waiting("register/a", &writes, "does not causally follow");
     let follows = [(9, 0, put("first")), (1, 0, Action::Get), (1, 1, put("second"))];
-    assert_needs_waiting("register/a", &follows, "has not seen");
+    assert_needs_waiting("register/a", &follows, "does not causally follow");
 }
 
 #[test]
@@ -112,7 +112,7 @@ fn from_outside_a_removal_or_delete_excuses_what_is_not_shown() {
         // One that was over before the write was begun excuses nothing; of registers no order is looked at.
         if name != "register/a" {
             let evidence = from_outside(run(name, &early, false));
-            assert_found(&evidence, CHECKER, "told its session of");
+            assert_found(&evidence, CHECKER, "its session observed");
         }
     }
 }

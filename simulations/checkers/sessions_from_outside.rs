@@ -64,7 +64,7 @@ fn check_versions(session: &[&Operation], all: &[&Operation], report: &mut Repor
         };
         if let (true, Some((version, by))) = (wrong, known) {
             report.add(format!(
-                "{} comes after {}, which told its session of version {version}",
+                "{} is out of order after {}, in which its session observed version {version}",
                 OperationName(operation),
                 OperationName(by)
             ));
@@ -90,7 +90,7 @@ fn check_parts(session: &[&Operation], all: &[&Operation], report: &mut Report) 
             });
             if is_before(by, operation) && !may_be_gone {
                 report.add(format!(
-                    "{} does not show {part:?}, which {} told its session of",
+                    "{} is missing {part:?}, which its session observed in {}",
                     OperationName(operation),
                     OperationName(by)
                 ));

@@ -27,8 +27,8 @@ pub(crate) fn check(study: &Study<'_>, report: &mut Report) {
             // `>`: the last durable change itself may be told of.
             if dot.seq > known {
                 report.add(format!(
-                    "{} told a peer at {} that it has durably applied {dot:?} of partition {}, when it had {known} changes \
-                     of that replica without a gap",
+                    "{} advertised at {} that {dot:?} in partition {} was durable, but had only \
+                     {known} contiguous changes from that replica",
                     told.region, told.at, told.partition
                 ));
             }

@@ -176,7 +176,7 @@ impl NodeOperator {
             if let Some(step) = operator.steps.front() {
                 let lacks = operator.wanted.lacks(world, operator.region).unwrap_or_default();
                 return Some(format!(
-                    "the nodes of {} are being changed: {step:?} {lacks}",
+                    "membership change in progress in {}: {step:?} {lacks}",
                     operator.region
                 ));
             }
@@ -186,7 +186,7 @@ impl NodeOperator {
             }
         }
         if let Some(site) = self.behind(world).first() {
-            return Some(format!("{site} has not read its configuration again"));
+            return Some(format!("{site} has not reloaded its configuration"));
         }
         let mut removed = world.sites();
         removed.retain(|site| world.membership(*site) == Membership::Removed);
@@ -207,7 +207,7 @@ impl NodeOperator {
         {
             operator.steps.push_back(Step::Retire(unaware));
         }
-        Some(format!("{unaware} was removed and does not know it"))
+        Some(format!("{unaware} has not detected its removal"))
     }
 
     // --- the file
@@ -290,7 +290,7 @@ impl NodeOperator {
         let region = operator.region;
         world
             .recorder()
-            .event(format_args!("the nodes of {region} are to change: {plan:?}"));
+            .event(format_args!("membership change planned in {region}: {plan:?}"));
         operator.steps = plan;
     }
 
@@ -342,7 +342,7 @@ impl NodeOperator {
             Step::Done(what) => {
                 let operator = &self.operators[number];
                 let recorder = world.recorder();
-                recorder.event(format_args!("the nodes of {region} have changed: {what}"));
+                recorder.event(format_args!("membership change completed in {region}: {what}"));
                 recorder.reached(what);
                 if world.faults_in(region) > operator.faults_before && !self.is_over {
                     recorder.reached("nodes of a region changed under faults");
@@ -428,9 +428,9 @@ impl NodeOperator {
         };
         let request = Request::post(format!("/v1/cluster/nodes/{}/{verb}{option}", site.node))
             .body(Body::empty())
-            .expect("names of nodes fit in a path");
+            .expect("node IDs are valid in a URI path");
         let (gateway, recorder) = (world.gateway(), world.recorder().clone());
-        recorder.event(format_args!("{asked} is told to {verb} {site}{option}"));
+        recorder.event(format_args!("command to {asked}: {verb} {site}{option}"));
         world.spawn_client(async move {
             let delay = Duration::from_millis(5);
             let called = gateway.call_one_of(&[asked], request, delay, TIMEOUT).await;
@@ -447,10 +447,10 @@ impl NodeOperator {
                     };
                     (answer, situation)
                 }
-                Called::NotTaken => ("nobody there".to_owned(), "change of a node not taken"),
-                Called::Lost => ("nothing".to_owned(), "change of a node of unknown outcome"),
+                Called::NotTaken => ("connection refused".to_owned(), "change of a node not taken"),
+                Called::Lost => ("no response".to_owned(), "change of a node of unknown outcome"),
             };
-            recorder.event(format_args!("{asked} answers to {verb} {site}: {answer}"));
+            recorder.event(format_args!("response from {asked} to {verb} {site}: {answer}"));
             recorder.reached(situation);
         });
     }

@@ -28,12 +28,12 @@ pub fn outcome(action: &Action, response: &Response<Bytes>) -> Result<Outcome, S
         }
         (400..=499 | 503 | 504, _) => {
             let code = json(body)?["code"].as_str().map(str::to_owned);
-            let code = code.ok_or("a problem without a code")?;
+            let code = code.ok_or("the error response has no code")?;
             return Ok(Outcome::Refused { status, code });
         }
         _ => {
             return Err(format!(
-                "status {status} to {action:?}: {}",
+                "unexpected status {status} for {action:?}: {}",
                 String::from_utf8_lossy(body)
             ));
         }
@@ -73,10 +73,12 @@ pub fn outcomes(actions: &[&Action], response: &Response<Bytes>) -> Result<Vec<O
             .collect());
     }
     let body = json(response.body())?;
-    let results = body["results"].as_array().ok_or("a batch without results")?;
+    let results = body["results"]
+        .as_array()
+        .ok_or("the batch response has no results")?;
     if results.len() != actions.len() {
         return Err(format!(
-            "{} results of {} operations",
+            "got {} results for {} operations",
             results.len(),
             actions.len()
         ));
@@ -107,7 +109,7 @@ pub fn region(response: &Response<Bytes>) -> Option<RegionId> {
 pub fn is_taking_over(response: &Response<Bytes>) -> bool {
     let says = |problem: &Value| {
         let detail = problem["detail"].as_str();
-        detail.is_some_and(|detail| detail.contains("takes over as the home region"))
+        detail.is_some_and(|detail| detail.contains("is taking over as the home region"))
     };
     response.status().as_u16() == 503 && json(response.body()).is_ok_and(|problem| says(&problem))
 }
@@ -128,12 +130,17 @@ fn shown(action: &Action, response: &Response<Bytes>) -> Result<Shown, String> {
         Action::Contains { .. } => Shown::Member(true),
         Action::Members => {
             let page = only_page(body)?;
-            let members = page["members"].as_array().ok_or("a set without members")?;
+            let members = page["members"]
+                .as_array()
+                .ok_or("the set response has no `members`")?;
             Shown::Members(members.iter().map(text).collect::<Result<_, _>>()?)
         }
         Action::Fields => {
             let page = only_page(body)?;
-            let fields = page["fields"].as_object().ok_or("a map without fields")?.iter();
+            let fields = page["fields"]
+                .as_object()
+                .ok_or("the map response has no `fields`")?
+                .iter();
             Shown::Fields(
                 fields
                     .map(|(field, value)| (field.clone(), value.to_string()))
@@ -145,7 +152,9 @@ fn shown(action: &Action, response: &Response<Bytes>) -> Result<Shown, String> {
 }
 
 fn total(counter: &Value) -> Result<Shown, String> {
-    let value = counter["value"].as_i64().ok_or("a counter without a value")?;
+    let value = counter["value"]
+        .as_i64()
+        .ok_or("the counter response has no `value`")?;
     Ok(Shown::Total(value))
 }
 
@@ -153,13 +162,13 @@ fn only_page(body: &[u8]) -> Result<Value, String> {
     let page = json(body)?;
     match page["next"].is_null() {
         true => Ok(page),
-        false => Err("the page is not the only one".to_owned()),
+        false => Err("expected a single page".to_owned()),
     }
 }
 
 fn text(value: &Value) -> Result<String, String> {
     let text = value.as_str().map(str::to_owned);
-    text.ok_or_else(|| format!("{value} is no text"))
+    text.ok_or_else(|| format!("{value} is not a string"))
 }
 
 fn siblings(body: &Value) -> Result<Shown, String> {

@@ -46,11 +46,10 @@ impl Client {
                 recorder.reached("pair of a batch listed");
             }
             Some(versions) => {
-                let detail =
-                    format!("{region} lists half of a batch: {prefix} has the versions {versions:?}");
+                let detail = format!("{region} listed a partial batch: {prefix} has versions {versions:?}");
                 recorder.violated("batches", detail);
             }
-            None => recorder.violated("contract", format!("{region} does not list as it should")),
+            None => recorder.violated("contract", format!("{region} returned a malformed listing")),
         }
     }
 }

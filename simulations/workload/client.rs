@@ -215,13 +215,13 @@ pub async fn read_all(
         let called = gateway.call(region, request, delay, TIMEOUT).await;
         let Called::Answered(response) = called else {
             return Err(format!(
-                "{region} does not answer a read of {}: {called:?}",
+                "{region} did not respond to a read of {}: {called:?}",
                 record.key
             ));
         };
         match answers::outcome(&action, &response)? {
             Outcome::Done(answer) => reads.insert(record, answer.shown),
-            other => return Err(format!("{region} refuses a read of {}: {other:?}", record.key)),
+            other => return Err(format!("{region} rejected a read of {}: {other:?}", record.key)),
         };
     }
     Ok(reads)

@@ -41,13 +41,13 @@ impl History {
     /// The name of a batch that begins with the next operation.
     pub fn next_batch(&self) -> BatchId {
         let position = self.state.lock().operations.len();
-        BatchId(u32::try_from(position).expect("a run has far fewer operations"))
+        BatchId(u32::try_from(position).expect("the operation count fits in a u32"))
     }
 
     /// An operation begins. Gives it its name.
     pub fn begin(&self, mut operation: Operation) -> OperationId {
         let mut state = self.state.lock();
-        let id = u32::try_from(state.operations.len()).expect("a run has far fewer operations");
+        let id = u32::try_from(state.operations.len()).expect("the operation count fits in a u32");
         operation.id = OperationId(id);
         let (record, action) = (&operation.record, &operation.action);
         self.recorder.event(format_args!(
@@ -64,7 +64,8 @@ impl History {
 
     /// It ends. What belongs to a home was done where the answer says.
     pub fn end(&self, id: OperationId, now: Moment, outcome: Outcome, answered_by: Option<RegionId>) {
-        self.recorder.event(format_args!("#{} ends: {outcome:?}", id.0));
+        self.recorder
+            .event(format_args!("#{} finished: {outcome:?}", id.0));
         if matches!(outcome, Outcome::Unknown { .. }) {
             self.recorder.reached("outcome unknown to the client");
         }

@@ -72,7 +72,8 @@ impl Client {
         tokio::time::sleep(self.dice.up_to(PAUSE_MAX)).await;
         match self.send(sending, TIMEOUT, memory).await {
             Ok(again) if is_decided(&again) && again != outcomes => {
-                let detail = format!("a repeat was told {again:?}, and at first {outcomes:?}");
+                let detail =
+                    format!("the replay returned {again:?}, but the original request returned {outcomes:?}");
                 self.history.violated(id, &detail);
             }
             Ok(_) => {}
@@ -98,7 +99,7 @@ impl Client {
             requests::request(record, action, wishes)
         };
         if let Some(key) = &sending.key {
-            let value = HeaderValue::from_str(key).expect("keys are letters and digits");
+            let value = HeaderValue::from_str(key).expect("the key is a valid header value");
             request.headers_mut().insert("Idempotency-Key", value);
         }
         memory.answered_by = None;

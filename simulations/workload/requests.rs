@@ -63,7 +63,7 @@ pub fn request(record: &RecordId, action: &Action, wishes: Wishes<'_>) -> Reques
     {
         request = request.header("Atoll-Context", context);
     }
-    request.body(body).expect("everything in it was encoded")
+    request.body(body).expect("all request parts are encoded")
 }
 
 /// The request of a batch.
@@ -73,7 +73,9 @@ pub fn batch(parts: &[(RecordId, Action)], wishes: Wishes<'_>) -> Request<Body> 
     let path = format!("/v1/data/{}/batch", parts[0].0.namespace);
     let body = json_body(&json!({ "operations": operations }));
     let request = wished(Request::post(path), wishes);
-    request.body(body).expect("a namespace fits in a path")
+    request
+        .body(body)
+        .expect("namespace names are valid in a URI path")
 }
 
 fn operation(record: &RecordId, action: &Action) -> Value {
@@ -85,7 +87,7 @@ fn operation(record: &RecordId, action: &Action) -> Value {
         Action::ChangeFields { set, remove } => {
             json!({"op": "update", "set": json_fields(set), "remove": remove})
         }
-        _ => unreachable!("batches hold writes"),
+        _ => unreachable!("batches contain only writes"),
     };
     operation["type"] = record.record_type.name().into();
     operation["key"] = record.key.as_str().into();
@@ -140,12 +142,14 @@ pub fn configure(
     });
     Request::put(format!("/v1/data/{namespace}"))
         .body(json_body(&body))
-        .expect("a namespace fits in a path")
+        .expect("namespace names are valid in a URI path")
 }
 
 fn get(path: String, wishes: Wishes<'_>) -> Request<Body> {
     let request = wished(Request::get(path), wishes);
-    request.body(Body::empty()).expect("everything in it was encoded")
+    request
+        .body(Body::empty())
+        .expect("all request parts are encoded")
 }
 
 fn wished(mut request: Builder, wishes: Wishes<'_>) -> Builder {
@@ -171,7 +175,7 @@ fn encoded(text: &str) -> String {
 
 fn json_fields(set: &[(String, String)]) -> Map<String, Value> {
     let fields = set.iter().map(|(field, text)| {
-        let value = serde_json::from_str(text).expect("clients draw valid JSON");
+        let value = serde_json::from_str(text).expect("clients generate valid JSON");
         (field.clone(), value)
     });
     fields.collect()

@@ -145,7 +145,7 @@ impl Boot {
         }
         stop_in_order(parts.assembly).await;
         serving.abort();
-        self.tell("has stopped");
+        self.tell("stopped");
         self.end(Ended::Stopped).await;
     }
 
@@ -160,7 +160,7 @@ impl Boot {
     }
 
     async fn fail(&self, detail: &str) {
-        self.tell(&format!("does not start: {detail}"));
+        self.tell(&format!("failed to start: {detail}"));
         self.machine.fabric.recorder.reached("process could not start");
         self.end(Ended::NotStarted).await;
     }
@@ -168,7 +168,7 @@ impl Boot {
     fn show(&self, assembly: &Assembly) {
         let partitions = Arc::clone(assembly.partitions());
         self.shown.lock().parts = Some((Arc::clone(assembly.context()), partitions));
-        self.tell("serves");
+        self.tell("is serving");
     }
 
     fn cluster(&self) -> Arc<ClusterConfig> {
@@ -186,7 +186,7 @@ impl Boot {
             .cluster()
             .may_become(cluster, site.region, site.node, &members);
         if let Err(error) = &may {
-            self.tell(&format!("does not take another configuration: {error}"));
+            self.tell(&format!("rejected the new configuration: {error}"));
             self.machine.fabric.recorder.reached("configuration refused");
         }
         may.is_ok()
@@ -199,7 +199,7 @@ impl Boot {
         parts: Parts,
         committer: &Arc<SimCommitter>,
     ) -> Result<Parts, String> {
-        self.tell("goes over to another configuration");
+        self.tell("is reloading its configuration");
         self.shown.lock().parts = None;
         stop_in_order(parts.assembly).await;
         parts.fence.close().await.map_err(|error| error.to_string())?;

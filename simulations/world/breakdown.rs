@@ -14,7 +14,7 @@ use atoll::wire::messages::RewindReason;
 pub type Partitions = Arc<[PartitionHandle]>;
 
 /// What such a panic says; others are bugs indeed.
-pub const DELIBERATE: &str = "deliberate: a partition breaks down";
+pub const DELIBERATE: &str = "deliberate: injected partition panic";
 
 /// Panics when it is told anything.
 struct Fatal;

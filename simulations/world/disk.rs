@@ -109,7 +109,7 @@ impl SimDisk {
     pub fn all(&self, family: Family) -> Vec<(Bytes, Bytes)> {
         let view = self.memory.view();
         let page = view.and_then(|view| view.page(family, b"", &[0xff; 64], usize::MAX));
-        page.expect("memory can be read").entries
+        page.expect("the in-memory store is readable").entries
     }
 
     /// Copies the store, as a crash-consistent snapshot of a virtual disk does.
@@ -156,7 +156,7 @@ impl SimDisk {
             state.stray_rows
         };
         let key = format!("{{{tag}}}{STRAY}{}-{number}", self.site.node);
-        id.record.key = Key::new(&key).expect("it is hardly longer than another one");
+        id.record.key = Key::new(&key).expect("the key is within the length limit");
         let key = RowKey::encode(partition, &id);
         let mut set = WriteSet::new();
         set.put(Family::Rows, &key, row);
@@ -165,14 +165,14 @@ impl SimDisk {
             let leaf = hasher.leaf(&key);
             let digest = DigestKey { partition, leaf }.encode();
             let before = self.memory.get(Family::Meta, &digest).ok().flatten();
-            let before = before.map(|sum| decode_sum(&sum).expect("the node has written it"));
+            let before = before.map(|sum| decode_sum(&sum).expect("the stored digest is valid"));
             let sum = before.unwrap_or_default().0.wrapping_add(hasher.row(&key, row).0);
             set.put(Family::Meta, &digest, &encode_sum(DigestSum(sum)));
         }
         // A full disk takes no faults either.
         if self.memory.write(&[set], Durability::Synced).is_ok() {
             self.recorder
-                .event(format_args!("{} has a row that nobody has written", self.site));
+                .event(format_args!("injected a stray row on {}", self.site));
             self.recorder.reached("stray row");
             self.state.lock().stuck_rows.extend(is_stuck.then_some(key));
         }
@@ -350,9 +350,9 @@ impl Store for SimDisk {
             Ok(()) => self.note_written(sets, durability),
             Err(StoreError::OutcomeUnknown { .. }) => {
                 let failure = self.state.lock().failure.take();
-                let outcome = failure.expect("writes fail only when they were told to");
+                let outcome = failure.expect("only injected faults make writes fail");
                 self.recorder.event(format_args!(
-                    "{} cannot tell whether a write was made: {outcome:?}",
+                    "write with unknown outcome on {}: {outcome:?}",
                     self.site
                 ));
                 if outcome == FailedWrite::Landed {

@@ -108,10 +108,7 @@ impl World {
 
     /// A machine gets a new disk, with nothing on it. It must not run.
     pub fn replace_disk(&mut self, site: Site) {
-        assert!(
-            !self.is_up(site),
-            "nobody takes the disk out of a machine that runs"
-        );
+        assert!(!self.is_up(site), "cannot replace the disk of a running machine");
         self.disks_replaced += 1;
         let dice = Dice::new(self.seed, &format!("disk {} of {site}", self.disks_replaced));
         let disk = SimDisk::new(site, self.speed, dice, self.recorder().clone());
@@ -151,7 +148,10 @@ impl World {
     /// The partitions of the cluster.
     pub fn partitions(&self) -> PartitionCount {
         let node = self.nodes.values().next();
-        node.expect("there is a machine").machine.cluster.partitions
+        node.expect("the cluster has at least one machine")
+            .machine
+            .cluster
+            .partitions
     }
 
     /// How far a node is in a group, by its disk, and who is in it by then; none where it knows nothing of the group.

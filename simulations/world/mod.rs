@@ -202,7 +202,7 @@ impl World {
         let members = members.filter(|site| self.membership(*site) == Membership::Member);
         let serving = members.map(|site| {
             let context = self.context(site).map(|context| (site, context));
-            context.ok_or_else(|| format!("{site} does not serve"))
+            context.ok_or_else(|| format!("{site} is not serving"))
         });
         serving.collect()
     }
@@ -213,7 +213,7 @@ impl World {
         if let Some(partitions) = self.seen(site, partitions).flatten() {
             let place = usize::try_from(partition).unwrap_or_default() % partitions.len();
             self.recorder()
-                .event(format_args!("partition {place} of {site} breaks down"));
+                .event(format_args!("injecting a panic into partition {place} on {site}"));
             breakdown::break_down(&partitions[place], site.region);
         }
     }
@@ -279,11 +279,10 @@ impl World {
             process.run_steps(steps);
         }
         self.note_fault(site.region);
-        let node = self.nodes.get_mut(&site).expect("it was there just now");
+        let node = self.nodes.get_mut(&site).expect("the node exists");
         let leftover = node.bury(&self.doors);
-        self.recorder().event(format_args!(
-            "{site} crashes; of the write under way is left: {leftover:?}"
-        ));
+        self.recorder()
+            .event(format_args!("{site} crashed; in-flight write: {leftover:?}"));
         self.recorder().reached(match leftover {
             Leftover::None => "crash with no write under way",
             Leftover::Nothing => "crash lost the write under way",
@@ -295,7 +294,8 @@ impl World {
     /// Asks the process of a node to stop in good order.
     pub fn stop(&mut self, site: Site) {
         if self.is_up(site) {
-            self.recorder().event(format_args!("{site} is asked to stop"));
+            self.recorder()
+                .event(format_args!("{site} received a shutdown request"));
             let process = self.node_mut(site).process.as_mut();
             process.expect("it is up").ask_to_stop();
         }

@@ -130,7 +130,7 @@ impl Fabric {
         if was_cut == is_cut {
             return;
         }
-        let what = if is_cut { "is cut" } else { "is healed" };
+        let what = if is_cut { "is blocked" } else { "is healed" };
         self.recorder.event(format_args!("{from} -> {to} {what}"));
         for wire in self.live_wires() {
             if !is_cut {
@@ -194,7 +194,7 @@ impl Fabric {
     /// Breaks all connections between two nodes, as a box between them may.
     pub fn reset(&self, one: Site, other: Site) {
         self.recorder
-            .event(format_args!("connections between {one} and {other} break"));
+            .event(format_args!("connections between {one} and {other} were reset"));
         for wire in self.live_wires() {
             wire.reset(one, other);
         }
@@ -264,7 +264,7 @@ impl Network for SimNetwork {
         self.listener.arrived.notify_one();
         self.fabric.lock().listeners.remove(&self.site);
         for wire in self.fabric.live_wires() {
-            wire.close_of(self.site, CloseCode::Done, "the node stops");
+            wire.close_of(self.site, CloseCode::Done, "the node is shutting down");
         }
     }
 }

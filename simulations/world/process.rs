@@ -167,7 +167,7 @@ pub fn paused_runtime() -> Runtime {
         .start_paused(true)
         .event_interval(EVENT_INTERVAL)
         .build()
-        .expect("a runtime without I/O needs nothing that could be missing")
+        .expect("building a runtime without I/O cannot fail")
 }
 
 /// The anchor of a runtime that begins now.

@@ -289,7 +289,7 @@ impl Recorder {
         let (key, commit) = match (LogKey::decode(key), self.commit_of(value)) {
             (Ok(key), Ok(commit)) => (key, commit),
             (Err(error), _) | (_, Err(error)) => {
-                let detail = format!("{site} has written a log entry that cannot be read: {error}");
+                let detail = format!("{site} wrote an undecodable log entry: {error}");
                 return self.violated("log", detail);
             }
         };
@@ -335,7 +335,10 @@ impl Recorder {
         };
         if known != *commit {
             let (partition, index) = (key.partition, key.index.0);
-            let detail = format!("{site} logs {partition}/{index}: {commit:?}; {first} has {known:?} there");
+            let detail = format!(
+                "{site} logged {partition}/{index}: {commit:?}, but {first} has {known:?} at \
+                 that position"
+            );
             self.violated("replicas", detail);
         }
         false
@@ -364,7 +367,7 @@ impl Recorder {
         {
             self.reached("rows of another region joined");
             self.event(format_args!(
-                "{site} has joined rows up to {vector:?} in partition {partition}"
+                "{site} resynced partition {partition} up to {vector:?}"
             ));
             let mut state = self.state.lock();
             let name = |logged: &Logged| (logged.commit.origin, logged.commit.first_seq);
@@ -390,7 +393,7 @@ impl Recorder {
             return false; // What the nodes of a region tell each other is their own affair.
         }
         let Ok(message) = Message::decode(frame) else {
-            self.violated("wire", format!("{from} sends {to} a frame that cannot be read"));
+            self.violated("wire", format!("{from} sent an undecodable frame to {to}"));
             return false;
         };
         match message {
@@ -413,7 +416,7 @@ impl Recorder {
                 ..
             }) => {
                 self.event(format_args!(
-                    "{from} wants {partition} again from {to}: {reason:?}"
+                    "{from} requested a rewind of {partition} from {to}: {reason:?}"
                 ));
                 self.reached(match reason {
                     RewindReason::Full => "rewind asked for: queue full",

@@ -377,11 +377,13 @@ impl Sender {
             let changed = {
                 let state = wire.lock();
                 let Some(pipes) = state.streams.get(&self.id) else {
-                    return Err(LinkError::Failed("the stream is gone".to_owned()));
+                    return Err(LinkError::Failed("the stream is closed".to_owned()));
                 };
                 let pipe = &pipes[1 - side];
                 if pipe.is_stopped {
-                    return Err(LinkError::Failed("the peer reads this stream no more".to_owned()));
+                    return Err(LinkError::Failed(
+                        "the peer stopped reading the stream".to_owned(),
+                    ));
                 }
                 if pipe.bytes == 0 || pipe.bytes + bytes <= WINDOW_BYTES {
                     return Ok(());
@@ -407,7 +409,7 @@ impl FrameSender for Sender {
         let (travel, twice) = wire.fabric.travel(&wire.towards[other], frame.len());
         let mut state = wire.lock();
         let pipes = state.streams.get_mut(&self.id);
-        let pipe = &mut pipes.expect("it was looked at just now")[other];
+        let pipe = &mut pipes.expect("the stream was just checked")[other];
         pipe.is_lane |= is_first && opens_lane;
         pipe.last_due = pipe.last_due.max(time::now() + travel);
         let copies = if twice && pipe.is_lane && !is_first {

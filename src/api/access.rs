@@ -84,20 +84,25 @@ pub(crate) async fn check(
     let (needed, own) = (needed.name(), caller.grant.role.name());
     let Principal::Key(id) = caller.principal else {
         let way_out = match shown {
-            Some(_) => "this node knows no keys, since it has no auth.key: copy that from another node",
+            Some(_) => {
+                "this node cannot verify access keys because it has no auth.key; copy that file \
+                 from another node"
+            }
             None => HOW_TO_SHOW,
         };
         return Err(Problem::unauthenticated(format!(
-            "this needs the role {needed}, and who shows no key has the role {own}: {way_out}"
+            "this request requires the {needed} role, but anonymous clients have the {own} role: \
+             {way_out}"
         )));
     };
     let place = match resource {
-        Resource::Cluster => " of the whole cluster",
+        Resource::Cluster => " for the whole cluster",
         Resource::Tenant => "",
         Resource::Namespace(_) => " for this namespace",
     };
     let detail = format!(
-        "this needs the role {needed}{place}, which the key {id} does not have: ask an admin for another one (`atoll key create`)"
+        "this request requires the {needed} role{place}, which access key {id} does not have: \
+         request another key from an admin (`atoll key create`)"
     );
     Err(Problem::new(Code::Forbidden, detail))
 }
@@ -154,8 +159,9 @@ pub(crate) fn check_policies(
         Handler::Operators(..) if endpoint.verb.writes() => Permission::ChangeCluster,
         Handler::Operators(..) => Permission::GetCluster,
         Handler::Admins(..) => {
-            let detail = "a key with a policy cannot look after keys, since it could make one that may do more, nor read conflicts, which may be of \
-                anything: use one without a policy";
+            let detail = "an access key with a policy cannot manage keys (it could create a more \
+                 privileged key) or read conflicts (they can involve any record): use a key \
+                 without a policy";
             return Err(Problem::new(Code::Forbidden, detail));
         }
     };
@@ -171,13 +177,15 @@ pub(crate) fn check_policies(
     if allowed.map_err(errors::problem)? {
         return Ok(Some(context));
     }
-    let detail = format!("the policy of the key does not allow {permission}: ask an admin for another one");
+    let detail =
+        format!("the access key's policy does not allow {permission}: request another key from an admin");
     Err(Problem::new(Code::Forbidden, detail))
 }
 
 const HOW_TO_SHOW: &str = "send `Authorization: Bearer ID.SECRET`, or use `atoll login`";
-const AUTH_KEY_LOST: &str = "clients of this cluster have keys, but this node has no auth.key to know them by: put that of another node beside its \
-     certificates, and start it again; or say in regions.toml what may be done without a key (docs/security.md)";
+const AUTH_KEY_LOST: &str = "this cluster uses access keys, but this node has no auth.key to verify them: copy auth.key \
+     from another node into this node's certificate directory and restart, or set \
+     `auth.anonymous` in regions.toml to allow anonymous access (docs/security.md)";
 
 /// Parses an `Authorization` header of the form `Bearer ID.SECRET`.
 pub(super) fn bearer(value: &HeaderValue) -> Option<(&str, &str)> {
@@ -195,7 +203,9 @@ async fn authenticate(
 ) -> Result<Caller, Problem> {
     let context = api.region.context();
     let (name, secret) = bearer(shown).ok_or_else(|| {
-        Problem::unauthenticated(format!("the header Authorization has no key: {HOW_TO_SHOW}"))
+        Problem::unauthenticated(format!(
+            "the Authorization header does not contain an access key: {HOW_TO_SHOW}"
+        ))
     })?;
     let now = context.clock.now();
     let Some(id) = AccessKeyId::parse(name) else {
@@ -210,8 +220,9 @@ async fn authenticate(
     };
     if !context.knows_keys() {
         return Err(Problem::unavailable(
-            "this node cannot tell whether the key counts: it is still getting what other regions have, or has got nothing from them for longer than \
-             [auth] max_iam_age_ms; ask another region, or log in with auth.key",
+            "this node cannot verify the access key because it is still syncing from other \
+             regions, or has received nothing from them for longer than [auth] max_iam_age_ms: \
+             try another region, or log in with auth.key",
         ));
     }
     let holder = match context.access.grant(id, secret, now) {
@@ -224,7 +235,8 @@ async fn authenticate(
     let holder = holder.ok_or_else(|| {
         // Not whether the name or the secret is wrong.
         Problem::unauthenticated(
-            "this key is not known here, or not any more: check it, or ask an admin for another one (`atoll key list`)",
+            "the access key is unknown or no longer valid: check the key (`atoll key list`), or \
+             request another from an admin",
         )
     })?;
     *asker = Principal::Key(id);
@@ -281,7 +293,7 @@ pub(super) fn stranger(api: &Api, headers: &HeaderMap) -> Result<Caller, Problem
     let role = access.strangers().ok_or_else(|| {
         Problem::unauthenticated(match access.lacks_auth_key() {
             true => AUTH_KEY_LOST.to_owned(),
-            false => format!("this needs a key, and the request shows none: {HOW_TO_SHOW}"),
+            false => format!("this request requires an access key: {HOW_TO_SHOW}"),
         })
     })?;
     check_proxy(rules.names.is_some(), headers)?;
@@ -302,8 +314,9 @@ fn check_proxy(is_private: bool, headers: &HeaderMap) -> Result<(), Problem> {
     };
     let name = headers::shown_name(name);
     let detail = format!(
-        "the header {name} is that of a proxy, which may pass on what anybody sends, and this node asks nobody for a key: call it without the \
-         proxy, or say in regions.toml who may use it (docs/security.md)"
+        "the {name} header indicates a proxy, which could expose this unauthenticated node to \
+         anyone: connect without the proxy, or configure [auth] in regions.toml \
+         (docs/security.md)"
     );
     Err(Problem::new(Code::Forbidden, detail))
 }
@@ -332,8 +345,8 @@ fn check_page(names: Option<&[String]>, headers: &HeaderMap) -> Result<(), Probl
 fn foreign(name: &str, value: &[u8]) -> Problem {
     let value = String::from_utf8_lossy(value);
     let detail = format!(
-        "the header {name} says {value:?}, as of a web page that wants to use this node in the name of its reader: call the node by its address in \
-         regions.toml, or show a key (docs/security.md)"
+        "the {name} header is {value:?}, which suggests a cross-site request from a web page: \
+         use the node's address from regions.toml, or send an access key (docs/security.md)"
     );
     Problem::new(Code::Forbidden, detail)
 }

@@ -150,7 +150,7 @@ impl Guarded {
         let (store, partition) = (self.server.node.context().store.as_ref(), SYSTEM_PARTITION);
         let row = StoredRows { store, partition }.row(&access_key::record_of(id).row());
         let Some(Row::Register(row)) = row.unwrap() else {
-            panic!("it is a register")
+            panic!("expected a register")
         };
         assert_eq!(row.versions().len(), 1);
         row.versions()[0].content.as_ref().unwrap().payload.clone()
@@ -233,7 +233,7 @@ async fn every_route_takes_the_role_that_the_documentation_says() {
             let row = route.replace("HEAD ", "GET ");
             let (needed, is_for_tenants) = *documented
                 .get(&row)
-                .unwrap_or_else(|| panic!("docs/security.md does not say who may {route}"));
+                .unwrap_or_else(|| panic!("docs/security.md does not list the role for {route}"));
             asked.insert(row);
             let target = [
                 ("{namespace}", "shop"),
@@ -264,7 +264,10 @@ async fn every_route_takes_the_role_that_the_documentation_says() {
             }
         }
     }
-    assert!(asked.iter().eq(documented.keys()), "there are only {asked:?}");
+    assert!(
+        asked.iter().eq(documented.keys()),
+        "some documented routes do not exist; found only {asked:?}"
+    );
 }
 
 #[tokio::test(start_paused = true)]

@@ -21,7 +21,7 @@ pub(crate) fn json<T: Serialize>(value: &T) -> Response<Body> {
 
 /// JSON under another status.
 pub(crate) fn json_with_status<T: Serialize>(status: StatusCode, value: &T) -> Response<Body> {
-    let text = serde_json::to_vec(value).expect("answers are plain data with text keys");
+    let text = serde_json::to_vec(value).expect("response types are plain data with string keys");
     raw(status, HeaderValue::from_static("application/json"), text)
 }
 
@@ -76,7 +76,7 @@ pub(crate) fn of_region(api: &Api, region: RegionId, mut response: Response<Body
 
 /// The name of a region as a header.
 pub(crate) fn region_header(region: RegionId) -> HeaderValue {
-    HeaderValue::from_str(region.as_str()).expect("a region's name has only letters, digits and hyphens")
+    HeaderValue::from_str(region.as_str()).expect("region names contain only letters, digits and hyphens")
 }
 
 /// Marks an answer that is true only now: state and health.

@@ -121,8 +121,9 @@ impl Audited {
             // Its cause is in the log of the process.
             self.log.requested(now, &self.call).await.map_err(|_| {
                 Problem::unavailable(
-                    "this node cannot write its audit log, which must have what admins do: nothing was done; free space on its disk if that is \
-                     full (the log of its process says what is wrong), or ask another node",
+                    "this node cannot write to its audit log, which is required for \
+                     administrative changes: nothing was changed; check the node's log for the \
+                     cause and free disk space if needed, or try another node",
                 )
             })?;
         }

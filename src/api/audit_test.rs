@@ -53,12 +53,12 @@ fn told(line: &Value) -> String {
 #[tokio::test]
 async fn what_an_admin_changes_is_not_done_where_it_cannot_be_logged() {
     let data = tempfile::tempdir().unwrap();
-    std::fs::write(data.path().join("audit"), "in the place of the folder").unwrap();
+    std::fs::write(data.path().join("audit"), "a file instead of the directory").unwrap();
     let (server, _log) = start(data.path()).await;
     let refused = server.call("POST /v1/cluster/links/eu-west/pause").await;
     refused.problem_saying(503, "unavailable", "audit log");
     let status = server.call("GET /v1/cluster/status").await.expect(200).json();
-    assert_eq!(status["peers"][0]["link"], "down", "it was not paused");
+    assert_eq!(status["peers"][0]["link"], "down", "the link must not be paused");
     server
         .body("PUT /v1/data/shop/registers/k", "x")
         .await
@@ -157,7 +157,7 @@ async fn the_admins_of_a_tenant_do_not_fill_the_disk_with_lines() {
     }
     let change = "PUT /v1/data/shop";
     let refused = node.send(&ada, change).await;
-    refused.problem_saying(429, "too_many_requests", "the admins of your tenant");
+    refused.problem_saying(429, "too_many_requests", "your tenant's admins");
     node.send(&node.login, change).await.expect(200);
     // What they read they are told all the same.
     for _ in 0..2 * limits::AUDIT_REFUSALS_PER_MINUTE {

@@ -144,7 +144,7 @@ impl RequestBody {
                 Some(Err(_)) => {
                     self.finished = true;
                     return Err(Problem::invalid(format!(
-                        "{what} ended before all of it had arrived: nothing was done"
+                        "{what} ended before it was fully received: nothing was changed"
                     )));
                 }
             }
@@ -181,7 +181,8 @@ impl RequestBody {
 
 fn too_slow(what: &str, bytes: u64, waited: Duration) -> Problem {
     let detail = format!(
-        "{what} did not arrive: {bytes} bytes of it in {} ms; nothing was done, send it again",
+        "timed out reading {what}: received {bytes} bytes in {} ms; nothing was changed, retry \
+         the request",
         waited.as_millis()
     );
     Problem::new(Code::RequestTimeout, detail).with("committed_locally", false.into())
@@ -194,7 +195,7 @@ fn too_slow(what: &str, bytes: u64, waited: Duration) -> Problem {
 pub(crate) fn parse_json<'a, T: Deserialize<'a>>(body: &'a [u8]) -> Result<T, Problem> {
     serde_json::from_slice(body).map_err(|error| {
         let (line, column) = (error.line(), error.column());
-        let problem = Problem::invalid(format!("the body is not the JSON that is expected: {error}"));
+        let problem = Problem::invalid(format!("invalid JSON body: {error}"));
         problem.with("line", line.into()).with("column", column.into())
     })
 }
@@ -206,8 +207,7 @@ pub(crate) fn parse_json<'a, T: Deserialize<'a>>(body: &'a [u8]) -> Result<T, Pr
 pub(crate) fn parse_object<'a, T: Deserialize<'a>>(body: &'a [u8]) -> Result<T, Problem> {
     let first = body.iter().find(|byte| !byte.is_ascii_whitespace());
     if first == Some(&b'[') {
-        let problem =
-            Problem::invalid("the body is not the JSON that is expected: it must be an object, not an array");
+        let problem = Problem::invalid("invalid JSON body: it must be an object, not an array");
         return Err(problem.with("line", 1.into()).with("column", 1.into()));
     }
     parse_json(body)
@@ -256,12 +256,15 @@ mod tests {
         let mut body = RequestBody::new(stalled, Duration::from_millis(10));
         let problem = read(&mut body, 5).await.unwrap_err();
         assert!(
-            problem.detail().contains("0 bytes of it in 1"),
+            problem.detail().contains("received 0 bytes in 1"),
             "{}",
             problem.detail()
         );
         let discarded = futures_util::FutureExt::now_or_never(body.discard(&HeaderMap::new()));
-        assert!(discarded.is_some(), "the answer does not wait for the rest");
+        assert!(
+            discarded.is_some(),
+            "the response must not wait for the rest of the body"
+        );
         assert!(body.is_unread());
     }
 

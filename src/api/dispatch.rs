@@ -135,12 +135,14 @@ async fn run(
     if !target.is_ascii() {
         let place = target.bytes().take_while(u8::is_ascii).count();
         return Err(Problem::invalid(format!(
-            "the path or query has a byte outside ASCII at {place}: write it percent-encoded, such as 'é' as '%C3%A9'"
+            "the path or query has a non-ASCII byte at offset {place}: it must be \
+             percent-encoded, for example 'é' as '%C3%A9'"
         )));
     }
     let Some(found @ Found { endpoint, names, .. }) = routed.found else {
         return Err(Problem::not_found(format!(
-            "there is nothing at {:?}: /openapi.json lists what there is; write '/' in a key as '%2F'",
+            "no endpoint matches {:?}: see /openapi.json for the available endpoints, and encode \
+             '/' in a key as '%2F'",
             parts.uri.path()
         )));
     };
@@ -215,8 +217,8 @@ fn method_not_allowed(method: &Method, path: &str) -> Problem {
     let verbs = Verb::ALL.into_iter();
     let verbs = verbs.filter(|verb| there.iter().any(|endpoint| endpoint.has(*verb)));
     let verbs: Vec<_> = verbs.map(Verb::name).collect();
-    let allow = HeaderValue::try_from(verbs.join(", ")).expect("method names are letters");
-    let detail = format!("{method} does not apply to {path}: use one of those in Allow");
+    let allow = HeaderValue::try_from(verbs.join(", ")).expect("method names are valid header values");
+    let detail = format!("{method} is not allowed for {path}: use a method from the Allow header");
     Problem::new(Code::MethodNotAllowed, detail).with_header(header::ALLOW, allow)
 }
 
@@ -235,5 +237,5 @@ pub(super) fn panic_text(panic: &(dyn Any + Send)) -> &str {
         .downcast_ref::<&'static str>()
         .copied()
         .or_else(|| panic.downcast_ref::<String>().map(String::as_str))
-        .unwrap_or("no text")
+        .unwrap_or("no panic message")
 }

@@ -125,11 +125,11 @@ impl Parameter {
 
 const AFTER: Parameter = Parameter::Text(
     "after",
-    "Only what comes after this: the `next` of the page before",
+    "Returns only items after this cursor. Pass `next` from the previous page",
 );
 const LIMIT: Parameter = Parameter::Number(
     "limit",
-    "At most so many; 1000 if absent. More than 10000 are never answered at once",
+    "Maximum number of items to return. Defaults to 1000 and is capped at 10000",
 );
 
 /// Which members or fields are listed.
@@ -137,7 +137,7 @@ pub(crate) const PAGE: &[Parameter] = &[AFTER, LIMIT];
 
 /// Which keys are listed.
 pub(crate) const KEYS: &[Parameter] = &[
-    Parameter::Text("prefix", "Only keys that start with this"),
+    Parameter::Text("prefix", "Returns only keys with this prefix"),
     AFTER,
     LIMIT,
 ];
@@ -195,9 +195,14 @@ impl Endpoint {
     /// The keys of a type of record.
     pub(crate) const fn keys(path: &'static str, record_type: RecordType) -> Self {
         let handler = Handler::Read(record_type, data::keys);
-        Self::new(Verb::Get, path, "Lists them by key, in byte order.", handler)
-            .query(KEYS)
-            .answers(200, "A page of keys", json::<data::Keys>())
+        Self::new(
+            Verb::Get,
+            path,
+            "Lists the keys of this record type, in byte order.",
+            handler,
+        )
+        .query(KEYS)
+        .answers(200, "A page of keys", json::<data::Keys>())
     }
 
     pub(crate) const fn query(mut self, query: &'static [Parameter]) -> Self {

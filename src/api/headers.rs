@@ -71,7 +71,7 @@ impl DataHeaders {
                 "idempotency-key" => {
                     let key = IdempotencyKey::new(text(name, value)?);
                     let key = key.map_err(|error| {
-                        Problem::invalid(format!("in the header Idempotency-Key: {error}"))
+                        Problem::invalid(format!("invalid Idempotency-Key header: {error}"))
                     })?;
                     once(&mut asked.idempotency_key, key, name)?;
                 }
@@ -119,12 +119,16 @@ impl DataHeaders {
             }
             "atoll-context" if !http.endpoint.is_register() => {
                 return Err(Problem::invalid(
-                    "the header Atoll-Context applies to single registers only, which alone can have siblings: leave it out",
+                    "the header Atoll-Context applies to single registers only, because other \
+                     records have no siblings: omit the header",
                 ));
             }
             "atoll-context" => {
                 let context = siblings::parse_context(given).ok_or_else(|| {
-                    Problem::invalid("the header Atoll-Context is not a context: pass it on as the answer to a read gave it")
+                    Problem::invalid(
+                        "the header Atoll-Context is invalid: send the value exactly as a read \
+                         returned it",
+                    )
                 })?;
                 once(&mut self.context, context, name)?;
             }
@@ -186,7 +190,7 @@ fn once<T: PartialEq>(slot: &mut Option<T>, value: T, name: &HeaderName) -> Resu
 
 fn given_twice(name: &HeaderName) -> Problem {
     Problem::invalid(format!(
-        "the header {} is given twice with different values: give it once",
+        "the header {} appears twice with different values: send it only once",
         shown_name(name)
     ))
 }
@@ -204,7 +208,7 @@ fn one_of<'a>(name: &HeaderName, given: &'a str, known: &[&str]) -> Result<&'a s
 
 fn not_among(name: &HeaderName, given: &str, known: &str) -> Problem {
     Problem::invalid(format!(
-        "the header {} is {given:?}: use one of {known}, or leave it out",
+        "the header {} is {given:?}: use one of {known}, or omit the header",
         shown_name(name)
     ))
 }
@@ -215,7 +219,7 @@ fn milliseconds(name: &HeaderName, given: &str, ms_max: u64) -> Result<Duration,
     match given.parse::<u64>() {
         Ok(ms) if has_digits_only && (1..=ms_max).contains(&ms) => Ok(Duration::from_millis(ms)),
         _ => Err(Problem::invalid(format!(
-            "the header {} is {given:?}: use a whole number from 1 to {ms_max}",
+            "the header {} is {given:?}: use an integer from 1 to {ms_max}",
             shown_name(name)
         ))),
     }
@@ -230,7 +234,8 @@ fn session(api: &Api, given: &str) -> Result<SessionToken, Problem> {
     let token = token.map_err(|error| Problem::invalid(format!("the header Atoll-Session {error}")))?;
     if !api.region.is_believable(&token) {
         return Err(Problem::invalid(
-            "the header Atoll-Session has seen what lies years ahead of this region's clock: leave it out, or check the clocks of the regions",
+            "the header Atoll-Session contains a timestamp years ahead of this region's clock: \
+             omit the header, or check the clocks in all regions",
         ));
     }
     Ok(token)
@@ -242,7 +247,7 @@ fn refuse_encoding(name: &HeaderName, given: &str) -> Result<(), Problem> {
         return Ok(());
     }
     Err(Problem::invalid(format!(
-        "the header {} is not supported: bodies are taken whole and as they are sent; leave the header out",
+        "the header {} is not supported: send the complete, unencoded body and omit the header",
         shown_name(name)
     )))
 }
@@ -270,7 +275,7 @@ pub(crate) fn single<'a>(
 pub(crate) fn text<'a>(name: &HeaderName, value: &'a HeaderValue) -> Result<&'a str, Problem> {
     value.to_str().map_err(|_| {
         Problem::invalid(format!(
-            "the header {} has bytes that are no visible ASCII",
+            "the header {} must contain only visible ASCII characters",
             shown_name(name)
         ))
     })

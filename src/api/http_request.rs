@@ -88,7 +88,7 @@ impl<'a> HttpRequest<'a> {
     pub(crate) fn admission(&self) -> Admission {
         let admission = self.admission;
         admission
-            .expect("requests for data are admitted before they are handled")
+            .expect("data requests are admitted before they are handled")
             .clone()
     }
 }

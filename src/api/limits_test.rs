@@ -142,7 +142,7 @@ async fn who_shows_no_key_shares_a_limit_with_all_others_who_show_none() {
         server.call("GET /v1/data").await.expect(200);
     }
     let answer = server.call("GET /v1/data").await;
-    answer.problem_saying(429, "too_many_requests", "show a key");
+    answer.problem_saying(429, "too_many_requests", "use an access key");
     server.call("GET /metrics").await.expect(200);
 }
 
@@ -177,7 +177,7 @@ async fn what_the_cluster_has_limited_the_admin_of_a_tenant_does_not_change() {
     let ada = node.key("role=admin&tenant=acme&rate=100").await;
     let limit = format!("POST /v1/cluster/keys/{}/limit", id_of(&ada));
     let refused = node.send(&ada, &limit).await;
-    refused.problem_saying(403, "forbidden", "an admin of the cluster has limited this key");
+    refused.problem_saying(403, "forbidden", "a cluster admin set this key's rate limit");
     node.send(&node.login, &limit).await.expect(200);
     let own = format!("{limit}?rate=5");
     node.send(&ada, &own).await.expect(200);

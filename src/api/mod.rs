@@ -140,7 +140,7 @@ pub struct Surface(Arc<Api>);
 
 impl std::fmt::Debug for Surface {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "Surface({})", self.0.region.region())
+        write!(f, "ApiService({})", self.0.region.region())
     }
 }
 

@@ -52,8 +52,9 @@ fn document() -> Value {
         "info": {
             "title": "Atoll",
             "version": env!("CARGO_PKG_VERSION"),
-            "description": "An active-active, multi-region store. Every region accepts every write; all converge. \
-                HEAD is answered wherever GET is, with the same headers. Errors are problem details (RFC 9457) with a stable `code`.",
+            "description": "An active-active, multi-region store. Every region accepts writes, and all \
+                 regions converge. Every GET endpoint also supports HEAD, with the same headers. \
+                 Errors are problem details (RFC 9457) with a stable `code`.",
         },
         "paths": paths,
         "components": {
@@ -61,14 +62,16 @@ fn document() -> Value {
             "securitySchemes": {"key": {
                 "type": "http",
                 "scheme": "bearer",
-                "description": "The name of a key, a dot, and its secret, as `atoll key create` prints them. A node that asks nobody who they are needs none. \
-                    Operations say which role a key needs, and with `cluster` that it must not be one of a tenant. A tenant's keys name its namespaces \
-                    without the tenant (`shop`), all others with it (`acme/shop`, in paths `acme%2Fshop`)",
+                "description": "An access key in the form `ID.SECRET`, as printed by `atoll key create`. \
+                     Not required if the node allows anonymous access. Each operation lists the \
+                     required role; `cluster` means that the key must not belong to a tenant. \
+                     Tenant keys refer to namespaces without the tenant prefix (`shop`). All \
+                     other keys include the prefix (`acme/shop`, or `acme%2Fshop` in paths)",
             }},
         },
         "tags": [
             {"name": "data", "description": "Records of all types, and their namespaces"},
-            {"name": "cluster", "description": "The cluster as this node sees it, for operators"},
+            {"name": "cluster", "description": "Cluster status and administration, as seen from this node"},
             {"name": "health", "description": "Probes, metrics and this document"},
         ],
     })
@@ -82,7 +85,7 @@ fn operation(endpoint: &Endpoint, schemas: &mut Schemas) -> Value {
         "health"
     };
     let is_conditional_read = endpoint.has_entity_tag() && !endpoint.verb.writes();
-    let unchanged = is_conditional_read.then_some((304, "The client has it already", Content::Nothing));
+    let unchanged = is_conditional_read.then_some((304, "Not modified", Content::Nothing));
     let mut responses = Map::new();
     for (status, about, content) in endpoint.answers.iter().flatten().chain(&unchanged) {
         let mut response = json!({"description": about, "headers": answer_headers(endpoint)});
@@ -141,22 +144,24 @@ fn content_of(content: Content, schemas: &mut Schemas) -> Option<Value> {
 const CONDITIONS_OF_WRITES: &[Parameter] = &[
     Text(
         "If-Match",
-        "Write only if it has one of these entity tags, or with `*` if it exists; else 412",
+        "Writes only if the resource has one of these entity tags or, with `*`, if it exists. \
+         Otherwise returns 412",
     ),
     Text(
         "If-None-Match",
-        "Write only if it has none of these entity tags, or with `*` if it does not exist; else 412",
+        "Writes only if the resource has none of these entity tags or, with `*`, if it does not \
+         exist. Otherwise returns 412",
     ),
 ];
 
 const CONDITIONS_OF_READS: &[Parameter] = &[
     Text(
         "If-Match",
-        "Answer only if it has one of these entity tags; else 412",
+        "Returns 412 unless the resource has one of these entity tags",
     ),
     Text(
         "If-None-Match",
-        "Answer only if it has none of these entity tags; else 304",
+        "Returns 304 if the resource has one of these entity tags",
     ),
 ];
 
@@ -164,40 +169,46 @@ const CONDITIONS_OF_READS: &[Parameter] = &[
 const SHARED: &[Parameter] = &[
     Choice(
         "Atoll-Consistency",
-        "The level asked for; if absent, the namespace's default. `strong` needs a home region",
+        "The requested consistency level. Defaults to the namespace's level. `strong` requires a \
+         home region",
         &["eventual", "local_quorum", "global_quorum", "strong"],
     ),
     Number(
         "Atoll-Timeout-Ms",
-        "How long to wait for the outcome, other regions, or what the session has seen: at most 60000, and 5000 if absent",
+        "Time in milliseconds to wait for the outcome, for other regions, or for the region to \
+         catch up with the session. Defaults to 5000; the maximum is 60000",
     ),
     Choice(
         "Atoll-Priority",
-        "With `low`, the request is refused first (503 `overloaded`) while the region is not healthy",
+        "Requests with `low` priority are rejected first (503 `overloaded`) while the region is \
+         not healthy",
         &["low", "normal"],
     ),
     Text(
         "Atoll-Session",
-        "What the client has seen: the `Atoll-Session` of an earlier answer. May be given several times",
+        "Session token from the `Atoll-Session` header of an earlier response. May be repeated",
     ),
     Text(
         "Atoll-Session-Fallback",
-        "With `forward`, a region that lacks what the session has seen passes the request on",
+        "With `forward`, a region that has not caught up with the session forwards the request \
+         to another region",
     ),
     Number(
         "Atoll-Max-Staleness-Ms",
-        "How old what a read shows may be; it waits until that is so, or gets 503",
+        "Maximum staleness of a read, in milliseconds. The read waits until the bound is met, or \
+         fails with 503",
     ),
     Text(
         "traceparent",
-        "The trace that the request is part of (W3C Trace Context); what is no such thing is left aside",
+        "The trace that the request is part of (W3C Trace Context). Invalid values are ignored",
     ),
 ];
 
 const IDEMPOTENCY: &[Parameter] = &[Text(
     "Idempotency-Key",
-    "A name of 1 to 128 bytes for this one write. A repeat within 24 hours in the same region changes nothing and gets the first \
-        outcome, marked with `Idempotent-Replayed: true`; another request with the same key gets 409",
+    "A unique key of 1 to 128 bytes for this write. A retry in the same region within 24 hours \
+     has no effect and returns the original outcome with `Idempotent-Replayed: true`. A different \
+     request with the same key fails with 409",
 )];
 
 fn parameters(endpoint: &Endpoint) -> Vec<Value> {
@@ -258,57 +269,66 @@ fn answer_headers(endpoint: &Endpoint) -> Value {
     // How namespaces are configured is not part of a session.
     let is_of_records = is_admitted && !matches!(endpoint.handler, Handler::Namespaces(..));
     let is_change_of_key = writes && matches!(endpoint.handler, Handler::Admins(..));
-    add(true, "Atoll-Region", "The region that answered");
-    add(is_admitted, "Atoll-Consistency", "The level that was met");
+    add(true, "Atoll-Region", "The region that served the request");
+    add(
+        is_admitted,
+        "Atoll-Consistency",
+        "The consistency level that was met",
+    );
     add(
         is_of_records || is_change_of_key,
         "Atoll-Session",
-        "A token that covers what this answer shows or has written",
+        "Session token that covers the data read or written by this request",
     );
     add(
         is_of_records,
         "Atoll-Leader",
-        "The node that leads the record's partition in the region that answered: asking it saves a way. Absent from listings and in \
-            regions of one node",
+        "The node that leads the record's partition in the responding region. Sending requests \
+         to that node saves a network hop. Absent from listings and in single-node regions",
     );
     add(
         is_of_records && !writes,
         "Atoll-Staleness-Ms",
-        "How old what it shows can be; absent while some region was not heard of since the start",
+        "Upper bound on the staleness of the data, in milliseconds. Absent until every region \
+         has been reachable since startup",
     );
     add(
         has_tag && endpoint.verb != Verb::Delete,
         "ETag",
-        "Its entity tag: another one after each change. Absent if it does not exist, and where there are others that the client has not read",
+        "The entity tag, which changes with every write. Absent if the resource does not exist \
+         or has siblings that the client has not read",
     );
     add(
         is_of_records && (writes || has_tag),
         "Atoll-Version",
-        "The version of the last change, if there was one, or of what is shown; opaque, sortable as text",
+        "The version of the last write, if any, or of the returned value. Opaque, and sortable as text",
     );
     add(
         endpoint.is_register(),
         "Atoll-Context",
-        "With the policy `siblings`: what the client has seen now, for its next write",
+        "With the `siblings` policy: the causal context to send with the next write",
     );
     add(
         is_admitted && writes,
         "Idempotent-Replayed",
-        "`true` where a repeat was given the first outcome of its idempotency key",
+        "`true` if the response replays the original outcome for the idempotency key",
     );
     headers.into()
 }
 
 fn problem(code: Code) -> Value {
     let mut response = json!({
-        "headers": {"Atoll-Region": {"description": "The region that answered", "schema": {"type": "string"}}},
+        "headers": {"Atoll-Region": {"description": "The region that served the request", "schema": {"type": "string"}}},
         "content": {PROBLEM_MEDIA_TYPE: {"schema": {"$ref": "#/components/schemas/Problem"}}},
     });
     let (name, about) = match code {
-        Code::Unauthenticated => ("WWW-Authenticate", "How to show a key"),
-        Code::Overloaded => ("Retry-After", "Seconds, with the code `overloaded`"),
-        Code::TooManyRequests => ("Retry-After", "Seconds"),
-        Code::PreconditionFailed => ("ETag", "The entity tag as it is"),
+        Code::Unauthenticated => ("WWW-Authenticate", "The authentication scheme"),
+        Code::Overloaded => (
+            "Retry-After",
+            "Seconds to wait before retrying, if the code is `overloaded`",
+        ),
+        Code::TooManyRequests => ("Retry-After", "Seconds to wait before retrying"),
+        Code::PreconditionFailed => ("ETag", "The current entity tag"),
         _ => return response,
     };
     response["headers"][name] = json!({"description": about, "schema": {"type": "string"}});
@@ -319,12 +339,16 @@ fn problem(code: Code) -> Value {
 const REFUSALS: [(Code, &str); 3] = [
     (
         Code::Unauthenticated,
-        "`unauthenticated`: it needs a key, and none that is valid was shown",
+        "`unauthenticated`: the request requires a valid access key",
     ),
-    (Code::Forbidden, "`forbidden`: the key does not allow it"),
+    (
+        Code::Forbidden,
+        "`forbidden`: the access key does not allow the request",
+    ),
     (
         Code::TooManyRequests,
-        "`too_many_requests`: more come with the key, or without one, than its limit allows; nothing was done",
+        "`too_many_requests`: the rate limit for the access key or for anonymous clients was \
+         exceeded; nothing was changed",
     ),
 ];
 
@@ -345,52 +369,55 @@ fn errors(endpoint: &Endpoint) -> Vec<(Code, &'static str)> {
         (
             true,
             Code::Internal,
-            "`internal`: this node failed; its log says why",
+            "`internal`: the node failed; see its log for the cause",
         ),
         (
             endpoint.path.starts_with("/v1/"),
             Code::InvalidRequest,
-            "`invalid_request`: the path, query, a header or the body is not valid; the detail says what and where",
+            "`invalid_request`: the path, query, a header or the body is invalid; see `detail`",
         ),
         (
             endpoint.path.starts_with("/v1/"),
             Code::Overloaded,
-            "`overloaded` (with `Retry-After`): nothing was done; `unavailable`: a guarantee cannot be met, the detail says which and why",
+            "`overloaded` (with `Retry-After`): nothing was changed; `unavailable`: a guarantee \
+             cannot be met, see `detail`",
         ),
         (
             (has_tag && !writes && can_be_absent) || is_of_one_peer,
             Code::NotFound,
-            "`not_found`: it does not exist",
+            "`not_found`: the resource does not exist",
         ),
         (
             has_tag || is_batch,
             Code::PreconditionFailed,
-            "`precondition_failed`: `current_etag` has the entity tag as it is",
+            "`precondition_failed`: `current_etag` contains the current entity tag",
         ),
         (
             is_admitted && writes,
             Code::Conflict,
-            "`conflict`: what is stored does not allow it, or the idempotency key was used for another request",
+            "`conflict`: the request conflicts with the stored state, or the idempotency key was \
+             used for a different request",
         ),
         (
             has_body,
             Code::TooLarge,
-            "`too_large`: `limit_bytes` has the limit",
+            "`too_large`: `limit_bytes` contains the limit",
         ),
         (
             has_body,
             Code::RequestTimeout,
-            "`request_timeout`: the body took too long to arrive; nothing was done",
+            "`request_timeout`: the body took too long to arrive; nothing was changed",
         ),
         (
             is_admitted && writes,
             Code::Timeout,
-            "`timeout`: the outcome was not known in time; `committed_locally` tells what is known",
+            "`timeout`: the request timed out before its outcome was known; see `committed_locally`",
         ),
         (
             matches!(endpoint.handler, Handler::Write(..) | Handler::Batch) && endpoint.verb != Verb::Delete,
             Code::QuotaExceeded,
-            "`quota_exceeded`: the namespace or its tenant has used up its quota, and this would add to it; nothing was done",
+            "`quota_exceeded`: the namespace or its tenant has reached its quota, and this write \
+             would increase usage; nothing was changed",
         ),
     ];
     let errors = errors.into_iter().filter(|(is_possible, ..)| *is_possible);

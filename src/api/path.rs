@@ -25,7 +25,7 @@ pub(crate) enum DecodeError {
         found: String,
     },
     /// The decoded bytes are no UTF-8.
-    #[error("is not UTF-8 after percent-decoding: the decoded byte {position} fits no character")]
+    #[error("is not UTF-8 after percent-decoding: invalid sequence at decoded byte {position}")]
     NotUtf8 {
         /// Where, in decoded bytes.
         position: usize,
@@ -114,7 +114,7 @@ pub(crate) fn decoded<'a>(what: &str, segment: &'a str) -> Result<Cow<'a, str>, 
 }
 
 fn in_path(error: impl std::fmt::Display) -> Problem {
-    Problem::invalid(format!("in the path: {error}"))
+    Problem::invalid(format!("invalid path: {error}"))
 }
 
 #[cfg(test)]

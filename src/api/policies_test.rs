@@ -113,7 +113,7 @@ async fn the_policy_of_a_key_is_changed_shown_and_taken_away() {
     for (bad, expected) in [
         ("{}", "no \"policy\""),
         (r#"{"policy": {}}"#, "missing field `Statement`"),
-        (&body(&PUBLIC.replace("atoll:*", "atoll:Read")), "no action"),
+        (&body(&PUBLIC.replace("atoll:*", "atoll:Read")), "unknown action"),
     ] {
         let refused = change(bad).await;
         refused.problem_saying(400, "invalid_request", expected);

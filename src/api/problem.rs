@@ -66,13 +66,17 @@ impl Code {
                 StatusCode::BAD_REQUEST,
                 "The request is not valid",
             ),
-            Self::Unauthenticated => ("unauthenticated", StatusCode::UNAUTHORIZED, "A key is needed"),
-            Self::Forbidden => ("forbidden", StatusCode::FORBIDDEN, "Who asks may not do this"),
-            Self::NotFound => ("not_found", StatusCode::NOT_FOUND, "There is no such thing"),
+            Self::Unauthenticated => (
+                "unauthenticated",
+                StatusCode::UNAUTHORIZED,
+                "Authentication required",
+            ),
+            Self::Forbidden => ("forbidden", StatusCode::FORBIDDEN, "Permission denied"),
+            Self::NotFound => ("not_found", StatusCode::NOT_FOUND, "Resource not found"),
             Self::MethodNotAllowed => (
                 "method_not_allowed",
                 StatusCode::METHOD_NOT_ALLOWED,
-                "The method does not apply here",
+                "Method not allowed",
             ),
             Self::RequestTimeout => (
                 "request_timeout",
@@ -82,12 +86,12 @@ impl Code {
             Self::TooManyRequests => (
                 "too_many_requests",
                 StatusCode::TOO_MANY_REQUESTS,
-                "More requests came than the limit allows",
+                "Rate limit exceeded",
             ),
             Self::Conflict => (
                 "conflict",
                 StatusCode::CONFLICT,
-                "The request contradicts what is stored",
+                "The request conflicts with the stored state",
             ),
             Self::PreconditionFailed => (
                 "precondition_failed",
@@ -102,18 +106,18 @@ impl Code {
             Self::UriTooLong => (
                 "too_large",
                 StatusCode::URI_TOO_LONG,
-                "The target of the request is too long",
+                "The request URI is too long",
             ),
             Self::HeadersTooLarge => (
                 "too_large",
                 StatusCode::REQUEST_HEADER_FIELDS_TOO_LARGE,
-                "The headers of the request are too large",
+                "The request headers are too large",
             ),
-            Self::Internal => ("internal", StatusCode::INTERNAL_SERVER_ERROR, "This node failed"),
+            Self::Internal => ("internal", StatusCode::INTERNAL_SERVER_ERROR, "Internal error"),
             Self::Overloaded => (
                 "overloaded",
                 StatusCode::SERVICE_UNAVAILABLE,
-                "This node works on as much as it may",
+                "The node is overloaded",
             ),
             Self::Unavailable => (
                 "unavailable",
@@ -128,7 +132,7 @@ impl Code {
             Self::QuotaExceeded => (
                 "quota_exceeded",
                 StatusCode::INSUFFICIENT_STORAGE,
-                "A quota is used up",
+                "Quota exceeded",
             ),
         }
     }
@@ -186,7 +190,7 @@ impl Problem {
     pub(crate) fn internal() -> Self {
         Self::new(
             Code::Internal,
-            "this node failed to answer and its log says why; another node may be able to",
+            "internal error: see this node's log for the cause, or try another node",
         )
     }
 
@@ -269,7 +273,7 @@ impl IntoResponse for Problem {
 /// Problem details (RFC 9457). `code` is stable; `detail` is for people and may change.
 #[derive(Debug, ToSchema)]
 #[schema(as = Problem)]
-#[expect(dead_code, reason = "describes the answer in the OpenAPI document")]
+#[expect(dead_code, reason = "only describes the response in the OpenAPI document")]
 pub(crate) struct ProblemSchema {
     /// A name of the kind of problem: `urn:atoll:problem:` and the code.
     #[schema(example = "urn:atoll:problem:invalid_request")]

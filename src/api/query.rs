@@ -29,7 +29,7 @@ impl Query {
             };
             if query.text(name).is_some() {
                 return Err(Problem::invalid(format!(
-                    "the query parameter {name:?} is given twice: give it once"
+                    "the query parameter {name:?} appears twice: specify it only once"
                 )));
             }
             query.parameters.push((name, value));
@@ -79,7 +79,7 @@ impl Query {
         match text.parse::<u64>() {
             Ok(number) if digits && number > 0 => Ok(Some(number)),
             _ => Err(Problem::invalid(format!(
-                "the query parameter {name:?} is {text:?}: use a whole number of at least 1"
+                "the query parameter {name:?} is {text:?}: use an integer of at least 1"
             ))),
         }
     }
@@ -113,7 +113,7 @@ impl Query {
         let text = self.text(name).filter(|text| !text.is_empty());
         if text.is_some_and(|text| text.len() > limits::KEY_BYTES_MAX) {
             return Err(Problem::invalid(format!(
-                "the query parameter {name:?} is longer than the {} bytes that keys, members and fields can have",
+                "the query parameter {name:?} exceeds the limit of {} bytes for keys, members and fields",
                 limits::KEY_BYTES_MAX
             )));
         }
@@ -147,7 +147,7 @@ fn decoded(what: &str, text: &str) -> Result<String, Problem> {
 
 fn unknown(name: &str, known: &[Parameter]) -> String {
     if known.is_empty() {
-        return format!("the query parameter {name:?} is unknown: this request takes none");
+        return format!("the query parameter {name:?} is unknown: this endpoint takes no parameters");
     }
     let known: Vec<_> = known.iter().map(Parameter::name).collect();
     format!(
@@ -195,7 +195,7 @@ mod tests {
     fn unknown_double_and_malformed_parameters_are_refused() {
         for (raw, expected) in [
             ("limits=1", "\"limits\" is unknown: use prefix, after, limit"),
-            ("limit=1&limit=2", "\"limit\" is given twice"),
+            ("limit=1&limit=2", "\"limit\" appears twice"),
             ("prefix=%zz", "the value of \"prefix\" in the query has malformed"),
             ("prefix=%ff", "is not UTF-8"),
             ("%zz=1", "a name in the query has malformed"),
@@ -204,7 +204,7 @@ mod tests {
             assert!(problem.detail().contains(expected), "{raw}: {}", problem.detail());
         }
         let problem = Query::parse(Some("x"), &[]).unwrap_err();
-        assert!(problem.detail().contains("takes none"));
+        assert!(problem.detail().contains("takes no parameters"));
     }
 
     #[test]

@@ -23,7 +23,7 @@ pub(crate) fn internal_details(message: &str) -> String {
 /// Redacts a reason for an unauthenticated health probe. The cause of a crashed task is a panic
 /// message, which can contain keys or values, so it is dropped entirely.
 pub(crate) fn health_reason(reason: &str) -> String {
-    let markers = ["has failed: ", "started again: ", "at last with: "];
+    let markers = ["has failed: ", "is restarting: ", "most recently with: "];
     let end = markers
         .iter()
         .filter_map(|marker| Some(reason.find(marker)? + marker.len()));
@@ -71,7 +71,7 @@ mod tests {
         ] {
             assert_eq!(internal_details(message), expected);
         }
-        let reason = health_reason("a part of this node has failed: key \"pin\" is invalid");
-        assert_eq!(reason, "a part of this node has failed: see `atoll status`");
+        let reason = health_reason("a component of this node has failed: key \"pin\" is invalid");
+        assert_eq!(reason, "a component of this node has failed: see `atoll status`");
     }
 }

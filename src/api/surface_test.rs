@@ -198,7 +198,7 @@ async fn headers_that_cannot_be_honoured_are_refused_by_name() {
         ("Content-Type", "a/b", "c/d"),
     ] {
         let answer = server.send(PUT, &[(name, one), (name, other)], "x").await;
-        answer.problem_saying(400, "invalid_request", &format!("{name} is given twice"));
+        answer.problem_saying(400, "invalid_request", &format!("{name} appears twice"));
         let headers = [(name, one), (name, one)];
         server.send(PUT, &headers, "x").await.expect(204);
     }

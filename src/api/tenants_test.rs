@@ -264,7 +264,7 @@ async fn a_tenant_has_data_in_so_many_namespaces_and_no_more() {
     let usage = &node.server.node.context().usage;
     usage.update(PartitionId(0), written.collect());
     let refused = put(&acme, "new").await;
-    refused.problem_saying(507, "quota_exceeded", "as many as it may");
+    refused.problem_saying(507, "quota_exceeded", "the tenant has reached the limit of");
     for (key, namespace) in [(&acme, "shop"), (&other, "new"), (&node.login, "new")] {
         put(key, namespace).await.expect(204);
     }

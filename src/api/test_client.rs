@@ -126,7 +126,7 @@ impl TestServer {
             .partitions
             .wait_until(partition, |view| view.vector.get(&origin) == seq);
         let applied = tokio::time::timeout(Duration::from_secs(60), applied).await;
-        applied.expect("nothing that it depends on is missing");
+        applied.expect("the commit has no missing dependencies");
     }
 
     /// The same of a register; without content it is deleted.

@@ -39,12 +39,7 @@ pub(crate) fn end(api: &Api, trace: &RequestTrace, kind: RequestKind, status: St
     if status.is_server_error() {
         let (method, route) = (kind.method(), kind.route());
         log_span(Some(trace)).in_scope(|| {
-            tracing::warn!(
-                status = status.as_u16(),
-                method,
-                route,
-                "a request that is traced has failed"
-            );
+            tracing::warn!(status = status.as_u16(), method, route, "traced request failed");
         });
     }
     let name = format!("{} {}", kind.method(), kind.route());

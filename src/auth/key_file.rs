@@ -17,7 +17,7 @@ pub const FILE_NAME: &str = "auth.key";
 /// Some hundred versions; a node must not read a device for ever.
 const FILE_BYTES_MAX: u64 = 16 * 1024;
 pub(super) const ABOUT: &str =
-    "# The secret of this cluster: who has it is its admin. All nodes of all regions have the same.\n";
+    "# Cluster secret. Grants admin access and must be identical on all nodes in all regions.\n";
 
 /// Why `auth.key` cannot be used.
 #[derive(Debug, thiserror::Error)]
@@ -27,15 +27,17 @@ pub enum AuthKeyError {
     #[error("cannot write {path}", path = .path.display())]
     Write { path: PathBuf, source: io::Error },
     #[error(
-        "{path} exists already and is kept, since without it no key of a client is known any more: pass --add for another version of it",
+        "{path} already exists and was not overwritten, because that would invalidate all access \
+         keys: pass --add to add a new version",
         path = .path.display()
     )]
     Exists { path: PathBuf },
-    #[error("{path} does not exist: create it with `atoll key init`, or name another file", path = .path.display())]
+    #[error("{path} does not exist: create it with `atoll key init`, or specify another file", path = .path.display())]
     Missing { path: PathBuf },
     /// Says nothing of what is there, which may be a secret all the same.
     #[error(
-        "line {line} of {path} is no version of a secret, with a number that is greater than the one before: copy the file from another node",
+        "line {line} of {path} is malformed (expected an increasing version number and a \
+         secret): copy the file from another node",
         path = .path.display()
     )]
     Malformed { path: PathBuf, line: usize },
@@ -67,8 +69,10 @@ pub(super) fn read(path: &Path) -> Result<Option<String>, AuthKeyError> {
     // One byte more than there may be: a file that was cut off would lack its newest versions.
     let bytes = file.take(FILE_BYTES_MAX + 1).read_to_string(&mut text);
     if bytes.map_err(failed)? as u64 > FILE_BYTES_MAX {
-        let why =
-            format!("it has more than {FILE_BYTES_MAX} bytes: take out versions that no node needs any more");
+        let why = format!(
+            "the file is larger than {FILE_BYTES_MAX} bytes: remove versions that are no \
+                 longer needed"
+        );
         return Err(failed(io::Error::other(why)));
     }
     Ok(Some(text))

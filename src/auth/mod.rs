@@ -41,14 +41,16 @@ pub const STRANGER_SECRET: &str = "anonymous";
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum LoginError {
     #[error(
-        "this login was not made with the auth.key that this node has: log in again; if that does not help, copy the same file to all nodes"
+        "this login was not signed with this node's auth.key: log in again; if that does not \
+         help, copy the same file to all nodes"
     )]
     Unknown,
     #[error(
-        "this login has ended: log in again; if it is new, check the clock of the machine that has made it"
+        "this login has expired: log in again; if it is new, check the clock of the machine that \
+         created it"
     )]
     Ended,
-    #[error("this login would last for longer than any may: check the clock of the machine that has made it")]
+    #[error("this login exceeds the maximum lifetime: check the clock of the machine that created it")]
     TooLong,
 }
 
@@ -57,11 +59,12 @@ pub enum LoginError {
 pub enum RecordError {
     /// So it may say anything, also that the key was revoked.
     #[error(
-        "it was written with version {0} of auth.key, which this node does not have: copy the same file to all nodes"
+        "the record was signed with version {0} of auth.key, which this node does not have: copy \
+         the same file to all nodes"
     )]
     OtherVersion(u32),
     /// So it says nothing.
-    #[error("whoever has written it does not have the auth.key of this node")]
+    #[error("the record was not signed with this node's auth.key")]
     Forged,
     /// By a newer version of this program.
     #[error(transparent)]
@@ -88,7 +91,7 @@ impl Version {
         let sealing = UnboundKey::new(&AES_256_GCM, derive("atoll seals secrets of keys").as_ref());
         Self {
             number,
-            sealing: LessSafeKey::new(sealing.expect("both have 256 bits")),
+            sealing: LessSafeKey::new(sealing.expect("an HMAC-SHA256 tag has the length of an AES-256 key")),
             recording: signing("atoll signs records of keys"),
             signing: signing("atoll signs logins"),
             comparing: signing("atoll compares secrets of keys"),
@@ -197,7 +200,7 @@ impl AuthKey {
         let mut bytes = secret.as_bytes().to_vec();
         let (key, place) = (&self.newest.sealing, Aad::from(id.to_string()));
         key.seal_in_place_append_tag(Nonce::assume_unique_for_key(nonce), place, &mut bytes)
-            .expect("a secret is far shorter than what can be sealed at once");
+            .expect("a secret is far below the AES-GCM size limit");
         SealedSecret {
             version: self.newest.number,
             nonce,
@@ -320,7 +323,7 @@ pub fn new_secret() -> String {
 fn random<const N: usize>() -> [u8; N] {
     let mut bytes = [0; N];
     let filled = SystemRandom::new().fill(&mut bytes);
-    filled.expect("Linux gives random numbers as soon as it has started");
+    filled.expect("the system random number generator is always available after boot");
     bytes
 }
 
@@ -363,7 +366,10 @@ mod tests {
                 auth_key.reveal(id, &sealed, str::to_owned).as_ref(),
                 Some(&secret)
             );
-            assert!(auth_key.open(new_key_id(), &sealed).is_none(), "of another key");
+            assert!(
+                auth_key.open(new_key_id(), &sealed).is_none(),
+                "the secret is bound to its key ID"
+            );
             let login = other.log_in(UNIX_EPOCH);
             let (name, proof) = login.split_once('.').unwrap();
             assert_eq!(auth_key.check_login(name, proof, wall(1)), Ok(()));

@@ -59,13 +59,16 @@ pub struct Credentials {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum TokenError {
     #[error(
-        "the session token was not made for this access key id, or not with the auth.key of this node: send all three that AssumeRole has given, or no token with a key that is not temporary"
+        "the session token was not issued for this access key ID, or not with this node's \
+         auth.key: use the ID, secret and token returned by AssumeRole together, or omit the \
+         token for a permanent key"
     )]
     Unknown,
-    #[error("the temporary key has expired: get another one with AssumeRole")]
+    #[error("the temporary credentials have expired: request new ones with AssumeRole")]
     Expired,
     #[error(
-        "the temporary key would last for longer than any may: check the clock of the node that has made it"
+        "the temporary credentials exceed the maximum lifetime: check the clock of the node that \
+         issued them"
     )]
     TooLong,
 }

@@ -84,7 +84,7 @@ impl ValueSource {
     fn name(&self) -> String {
         match self {
             Self::Literal(_) => "the argument".to_owned(),
-            Self::Stdin => "what stdin gives".to_owned(),
+            Self::Stdin => "standard input".to_owned(),
             Self::File(name) => name.to_string_lossy().into_owned(),
         }
     }
@@ -111,7 +111,7 @@ impl ValueSource {
 /// Tells who has forgotten to name a file why nothing happens.
 pub(crate) fn note_terminal() {
     if io::stdin().is_terminal() {
-        note("reading from the terminal; end it with Ctrl-D");
+        note("reading from the terminal; press Ctrl-D to finish");
     }
 }
 
@@ -171,7 +171,7 @@ fn read_limited(source: impl Read, what: &str, limit: usize) -> Result<Bytes, Cl
         })?;
     if bytes.len() > limit {
         return Err(CliError::Input(format!(
-            "{what} is larger than {limit} bytes, which is the most that one request may have of it"
+            "{what} is larger than {limit} bytes, the limit for one request"
         )));
     }
     Ok(bytes.into())

@@ -18,12 +18,12 @@ use crate::ports::error_chain;
 #[derive(Debug, Subcommand)]
 pub(crate) enum AuditCommand {
     /// Print what is in the log of a node
-    #[command(after_help = "\
-Example:
+    #[command(after_help = "Example:
   atoll audit show --data /var/lib/atoll --since 2h --who ada
 
-A line for each request, and one before it for what an admin changes (requested). --json prints the lines as they stand in the files.
-docs/security.md has all fields.")]
+Prints one line per request. Admin changes have an additional `requested` line,
+written before the change is executed. --json prints the lines as stored.
+See docs/security.md for all fields.")]
     Show {
         #[command(flatten)]
         log: LogArgs,
@@ -35,12 +35,12 @@ docs/security.md has all fields.")]
         who: Option<String>,
     },
     /// Tell whether somebody has changed the log of a node
-    #[command(after_help = "\
-Example:
+    #[command(after_help = "Example:
   atoll audit verify --data /var/lib/atoll --auth-key certs/auth.key --endpoint http://10.0.0.2:8101
 
-Names the first line that was changed, removed or put elsewhere. With auth.key it also finds what somebody has written anew from some line on, \
-and with a node that answers, best one of another region, what was cut off the end. The exit code is 1 if something is wrong.")]
+Reports the first line that was changed, removed or moved. With auth.key, also
+detects a rewritten log. With a reachable node, preferably in another region,
+also detects a truncated log. Exits with code 1 if verification fails.")]
     Verify {
         #[command(flatten)]
         log: LogArgs,
@@ -75,7 +75,7 @@ fn show(
         let bytes = bytes.map_err(|error| unusable(&error))?;
         for text in String::from_utf8_lossy(&bytes).lines() {
             let Ok(line) = serde_json::from_str::<Line>(text) else {
-                note("a line cannot be read: `atoll audit verify` tells which");
+                note("skipped a malformed line: run `atoll audit verify` to locate it");
                 continue;
             };
             let call = &line.call;
@@ -133,7 +133,8 @@ async fn check(log: &LogArgs, context: &mut Context) -> Result<Outcome, CliError
     let heads = heads.unwrap_or_else(|error| {
         let error = text::escape_lines(&error_chain(&error)).into_owned();
         note(&format!(
-            "not compared with what other nodes know, so an end that was cut off is not found: {error}; name a node with --endpoint"
+            "cannot fetch the log heads from other nodes, so truncation will not be detected: \
+             {error}; specify a node with --endpoint"
         ));
         Vec::new()
     });
@@ -143,7 +144,8 @@ async fn check(log: &LogArgs, context: &mut Context) -> Result<Outcome, CliError
         .transpose()?;
     if auth_key.is_none() {
         note(
-            "without the cluster's auth.key, so a log that somebody has written anew may look right: name the file with --auth-key",
+            "verifying without the cluster's auth.key, so a rewritten log may not be detected: \
+             specify the file with --auth-key",
         );
     }
     let report = verify(&log.data, auth_key.as_ref(), &heads).map_err(|error| unusable(&error))?;
@@ -163,9 +165,9 @@ fn summary(report: &AuditReport) -> String {
         lines.push(format!("node {node}: {count} from {first} to {last}"));
     }
     lines.extend(report.notes.iter().map(|text| format!("note: {text}")));
-    lines.extend(report.findings.iter().map(|text| format!("WRONG: {text}")));
+    lines.extend(report.findings.iter().map(|text| format!("FAILED: {text}")));
     if report.findings.is_empty() {
-        lines.push("the log is as it was written".to_owned());
+        lines.push("the log is intact".to_owned());
     }
     lines.join("\n")
 }

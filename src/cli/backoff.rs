@@ -46,7 +46,7 @@ mod tests {
         let total: Duration = delays.iter().sum();
         assert!(
             total > Duration::from_secs(15),
-            "shorter than a restart of a node: {total:?}"
+            "total backoff is shorter than a node restart: {total:?}"
         );
     }
 

@@ -12,14 +12,13 @@ use crate::model::limits;
 
 /// Arguments of `batch`.
 #[derive(Debug, Args)]
-#[command(after_help = "\
-Examples:
+#[command(after_help = "Examples:
   atoll batch shop order.json
   echo '{\"operations\":[
     {\"op\":\"put\",\"type\":\"register\",\"key\":\"{u42}:order\",\"value\":\"7 bolts\",\"if_none_match\":\"*\"},
     {\"op\":\"add\",\"type\":\"counter\",\"key\":\"{u42}:orders\",\"add\":1}]}' | atoll batch shop -
 
-All keys need the same tag in braces: it keeps them together.")]
+All keys need the same tag in braces, which places them in the same partition.")]
 pub(crate) struct BatchArgs {
     /// The namespace: 2 to 63 characters of a-z, 0-9 and '-'
     namespace: Namespace,

@@ -122,8 +122,10 @@ fn init(args: &InitArgs, now: SystemTime) -> Result<String, CertificateError> {
         folder.check_cluster(args.cluster)?;
         folder.add_authority(&pair)?;
         return Ok(format!(
-            "added another authority of cluster {cluster} to {certificate}, valid until {expires}, and wrote its key to {key}\n\
-             next: copy {certificate} to all nodes; then issue the certificates of all nodes anew with --force, and copy them; then atoll certs retire --dir {folder}\n",
+            "added a new CA for cluster {cluster} to {certificate}, valid until {expires}, and \
+             wrote its key to {key}\nnext: copy {certificate} to all nodes; then reissue all node \
+             certificates with --force and copy them; then run atoll certs retire --dir \
+             {folder}\n",
             certificate = folder.authority_certificate().display(),
             key = folder.authority_key().display(),
             folder = folder.path().display(),
@@ -133,9 +135,10 @@ fn init(args: &InitArgs, now: SystemTime) -> Result<String, CertificateError> {
     }
     folder.write_authority(&pair, overwrite(args.force))?;
     Ok(format!(
-        "wrote {certificate}: the certificate of the authority of cluster {cluster}, valid until {expires}; every node needs it\n\
-         wrote {key}: its private key; whoever has it can join the cluster, so keep it off the nodes\n\
-         next, for each node: atoll certs issue --region REGION --node NODE --dir {folder}\n",
+        "wrote {certificate}: the CA certificate of cluster {cluster}, valid until {expires}; \
+         every node needs it\nwrote {key}: the CA private key; anyone with this key can join the \
+         cluster, so keep it off the nodes\nnext, for each node: atoll certs issue --region \
+         REGION --node NODE --dir {folder}\n",
         certificate = folder.authority_certificate().display(),
         key = folder.authority_key().display(),
         folder = folder.path().display(),
@@ -172,9 +175,10 @@ fn https(args: &HttpsArgs, now: SystemTime) -> Result<String, CertificateError> 
     folder.write_https(&pair, overwrite(args.force))?;
     let (certificate, key) = folder.https();
     Ok(format!(
-        "wrote {certificate}: the certificate that clients see, for {hosts}, valid until {expires}\n\
-         wrote {key}: its private key; only nodes may have it, and balancers in front of them\n\
-         next: copy both beside the certificates of the nodes, and write [https] into regions.toml; clients trust it with --ca {authority}\n",
+        "wrote {certificate}: the HTTPS certificate for {hosts}, valid until {expires}\nwrote \
+         {key}: its private key; share it only with nodes and their load balancers\nnext: copy \
+         both to each node's certificate directory and add [https] to regions.toml; clients trust \
+         it with --ca {authority}\n",
         certificate = certificate.display(),
         key = key.display(),
         hosts = args.hosts.join(", "),
@@ -200,8 +204,8 @@ fn retire(args: &RetireArgs, now: SystemTime) -> Result<String, CertificateError
     let folder = CertificateFolder::new(&args.dir);
     let retired = folder.retire_authorities(now)?;
     Ok(format!(
-        "took {retired} authorities out of {certificate}; the one of {key} stays\n\
-         next: copy {certificate} to all nodes\n",
+        "removed {retired} CA certificates from {certificate}; kept the one that matches \
+         {key}\nnext: copy {certificate} to all nodes\n",
         certificate = folder.authority_certificate().display(),
         key = folder.authority_key().display(),
     ))
@@ -211,8 +215,9 @@ fn revoke(args: &RevokeArgs, now: SystemTime) -> Result<String, CertificateError
     let folder = CertificateFolder::new(&args.dir);
     folder.revoke(&args.name, now)?;
     Ok(format!(
-        "wrote into {certificate} that {name} is revoked\n\
-         next: copy {certificate} to all nodes, which refuse it within 10 s and close its connections; then issue the node another certificate: {command} --force\n",
+        "recorded in {certificate} that {name} is revoked\nnext: copy {certificate} to all \
+         nodes, which reject the certificate and close its connections within 10 s; then issue \
+         the node a new certificate: {command} --force\n",
         certificate = folder.authority_certificate().display(),
         name = args.name,
         command = folder.issue_command(None),
@@ -260,12 +265,12 @@ mod tests {
         };
         says(issue, ["ca.pem does not exist", "atoll certs init"]);
         says("init --cluster dev --days 30", ["ca.key", "atoll certs issue"]);
-        says("init --cluster dev", ["exists already", "--force"]);
+        says("init --cluster dev", ["already exists", "--force"]);
         says(issue, ["us-east-1.pem", "atoll serve"]);
         says("https --host *.example.org,10.0.0.1", ["https.key", "[https]"]);
-        says("https --host a/b --force", ["a/b", "no host name"]);
+        says("https --host a/b --force", ["a/b", "must be a valid host name"]);
         says("revoke us-east-1", ["us-east-1 is revoked", "copy"]);
-        says("revoke US-East", ["neither the name of a node", "fingerprint"]);
+        says("revoke US-East", ["neither a node name", "fingerprint"]);
 
         let args = IssueArgs {
             region: "us-east".parse().unwrap(),

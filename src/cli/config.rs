@@ -19,9 +19,11 @@ pub(crate) enum ConfigCommand {
     /// Show which version of regions.toml the node runs with
     Show,
     /// Let the node read its regions.toml again, without a restart
-    #[command(after_help = "\
-Requests wait for a second or two meanwhile. What would orphan data is refused. Do it on one node after the other:
-  for port in 8101 8102 8103; do atoll config reload --endpoint http://127.0.0.1:$port; done")]
+    #[command(
+        after_help = "Requests pause for a second or two during a reload. Changes that would orphan
+data are rejected. Reload one node at a time:
+  for port in 8101 8102 8103; do atoll config reload --endpoint http://127.0.0.1:$port; done"
+    )]
     Reload,
 }
 
@@ -44,14 +46,14 @@ pub(crate) async fn run(command: ConfigCommand, context: &mut Context) -> Result
 
 fn text(configuration: &NodeConfiguration) -> String {
     let mut text = format!(
-        "version {}, in force since {}",
+        "version {}, active since {}",
         configuration.version, configuration.since
     );
     if let Some(next) = &configuration.next {
-        text.push_str(&format!("; {next} is being put into force"));
+        text.push_str(&format!("; {next} is being applied"));
     }
     if let Some(error) = &configuration.error {
-        text.push_str(&format!("\nwhat was read last is not in force: {error}"));
+        text.push_str(&format!("\nthe last reload was not applied: {error}"));
     }
     text
 }

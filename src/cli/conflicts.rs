@@ -16,12 +16,11 @@ const VALUE_CHARS_SHOWN: usize = 60;
 
 /// Arguments of `conflicts`.
 #[derive(Debug, Args)]
-#[command(after_help = "\
-Examples:
+#[command(after_help = "Examples:
   atoll conflicts --namespace packages
-  atoll conflicts --json | jq -r .value_base64        the lost bytes
+  atoll conflicts --json | jq -r .value_base64        the losing values
 
-One line per lost version; --json prints one object per line, with all bytes of the value.")]
+Prints one line per losing version. --json prints one object per line, with the full value.")]
 pub(crate) struct ConflictsArgs {
     /// Only this namespace
     #[arg(long)]

@@ -32,7 +32,7 @@ impl ShownKey {
 
     /// Its name and its secret.
     pub(crate) fn parts(&self) -> (&str, &str) {
-        self.0.split_once('.').expect("there is no key without a dot")
+        self.0.split_once('.').expect("a key always contains a dot")
     }
 
     /// What stands in the header `Authorization`.
@@ -52,7 +52,7 @@ impl ShownKey {
 
 impl fmt::Debug for ShownKey {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("ShownKey")
+        f.write_str("BearerKey")
     }
 }
 
@@ -133,7 +133,7 @@ pub(crate) fn key_for(urls: &[BaseUrl], options: &RequestOptions) -> Result<Opti
     }
     let variable = |name| std::env::var(name).ok().filter(|value| !value.is_empty());
     if let Some(key) = variable(KEY_VARIABLE) {
-        let wrong = || ClientError::Setup(format!("{KEY_VARIABLE} is no key: put ID.SECRET there"));
+        let wrong = || ClientError::Setup(format!("{KEY_VARIABLE} is not a valid key: set it to ID.SECRET"));
         return ShownKey::parse(&key).ok_or_else(wrong).map(Some);
     }
     let saved = urls
@@ -176,11 +176,12 @@ pub(crate) fn log_in(path: &Path) -> Result<ShownKey, ClientError> {
 pub(crate) fn keep(nodes: &[(BaseUrl, Option<PathBuf>)], key: &ShownKey) -> Result<PathBuf, CliError> {
     let file = kept_file().ok_or_else(|| {
         CliError::Usage(format!(
-            "there is no folder to keep the key in: set HOME or XDG_CONFIG_HOME, or put the key into {KEY_VARIABLE}"
+            "there is no directory to save the key in: set HOME or XDG_CONFIG_HOME, or pass the \
+             key in {KEY_VARIABLE}"
         ))
     })?;
     keep_in(&file, nodes, key).map_err(|source| CliError::Io {
-        action: format!("keep the key in {}", file.display()),
+        action: format!("save the key in {}", file.display()),
         source,
     })?;
     Ok(file)

@@ -6,16 +6,16 @@
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum NotText {
     /// As PowerShell and "Unicode text" of spreadsheets have it.
-    #[error("it is UTF-16: save it as UTF-8, or convert it with `iconv -f UTF-16 -t UTF-8`")]
+    #[error("the input is UTF-16: save it as UTF-8, or convert it with `iconv -f UTF-16 -t UTF-8`")]
     Utf16,
     /// Gzip or zstd.
-    #[error("it is compressed: unpack it first, as with `zcat FILE | atoll …  -`")]
+    #[error("the input is compressed: decompress it first, for example with `zcat FILE | atoll … -`")]
     Compressed,
     /// A workbook, too.
-    #[error("it is a ZIP archive, as workbooks of spreadsheets are: save the sheet as text")]
+    #[error("the input is a ZIP archive, such as a spreadsheet workbook: export the sheet as text")]
     Archive,
     /// As very old programs for the Macintosh end lines.
-    #[error("its lines end with carriage returns alone: convert it with `tr '\\r' '\\n'`")]
+    #[error("the input uses bare carriage returns as line endings: convert it with `tr '\\r' '\\n'`")]
     CarriageReturns,
 }
 

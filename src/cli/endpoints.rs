@@ -40,7 +40,7 @@ pub(crate) struct EndpointError(String);
 impl BaseUrl {
     /// The node that is asked when nobody names one.
     pub(crate) fn default_node() -> Self {
-        DEFAULT_NODE.parse().expect("it is one")
+        DEFAULT_NODE.parse().expect("the default endpoint is valid")
     }
 
     /// A node of a configuration, at one of its addresses. Whichever that is, its certificate has the name by which clients dial it.

@@ -57,7 +57,7 @@ pub(crate) enum CliError {
     #[error("{0}")]
     Input(String),
     /// Whoever read the output stopped reading (`atoll keys … | head`): not a failure.
-    #[error("the reader of the output closed it")]
+    #[error("the output pipe was closed")]
     OutputClosed,
 }
 
@@ -88,7 +88,8 @@ impl CliError {
         let hint = match self {
             Self::Client(error) => error.hint(),
             Self::Unsure { key, .. } => Some(format!(
-                "it may have been applied; repeat it with --idempotency-key {key}, and it is applied once"
+                "the write may have been applied; retry with --idempotency-key {key} to apply it \
+                 exactly once"
             )),
             _ => None,
         };

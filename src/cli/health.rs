@@ -18,11 +18,12 @@ use crate::model::ids::NodeId;
 
 /// Arguments of `health`.
 #[derive(Debug, Args)]
-#[command(after_help = "\
-Asked is --endpoint, or the node of --config and --node at the address where it listens, or http://127.0.0.1:8101.
+#[command(
+    after_help = "Probes --endpoint if given, otherwise the listen address of --node in --config, otherwise http://127.0.0.1:8101.
 
-As the health check of a container:
-  HEALTHCHECK CMD atoll health live")]
+As a container health check:
+  HEALTHCHECK CMD atoll health live"
+)]
 pub(crate) struct HealthArgs {
     /// What to ask for
     #[arg(value_enum, default_value_t = Probe::Ready)]
@@ -77,8 +78,8 @@ fn line(probe: Probe, passes: bool, health: &Health) -> String {
         (Probe::Live, _) => return "live".to_owned(),
         (Probe::Ready, true) => "ready",
         (Probe::Ready, false) => "not ready",
-        (Probe::Region, true) => "the region serves",
-        (Probe::Region, false) => "the region should get no traffic",
+        (Probe::Region, true) => "the region is serving",
+        (Probe::Region, false) => "the region should not receive traffic",
     };
     let mut line = format!("{answer}: {}", health.state);
     if !health.reasons.is_empty() {

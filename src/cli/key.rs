@@ -25,13 +25,15 @@ const LOOK_INTERVAL: Duration = Duration::from_millis(200);
 #[derive(Debug, Subcommand)]
 pub(crate) enum KeyCommand {
     /// Make the secret of a cluster, auth.key: whoever has it is an admin, and nodes that have it ask everybody for a key
-    #[command(after_help = "\
-All nodes of all regions need the same file, in the folder of their certificates. They read it when they start, and another version of it
-after `atoll config reload`.
+    #[command(
+        after_help = "Every node in every region needs the same file in its certificate directory.
+Nodes read it at startup and pick up new versions on `atoll config reload`.
+
 Example:
   atoll key init --dir certs
   atoll login --auth-key certs/auth.key
-  atoll key create web --role writer --namespace shop")]
+  atoll key create web --role writer --namespace shop"
+    )]
     Init {
         /// Folder to write to, that of the certificates; it is created if missing
         #[arg(long, value_name = "DIR")]
@@ -41,12 +43,11 @@ Example:
         add: bool,
     },
     /// Make a key for a client. Its secret is shown only now
-    #[command(after_help = "\
-Examples:
+    #[command(after_help = "Examples:
   atoll key create web --role writer --namespace shop
   atoll key create ada --role admin --tenant acme
 
-A tenant's keys reach what is the tenant's, and nothing else. Its admins make further ones, without --tenant.")]
+A tenant's keys can access only that tenant's resources. Tenant admins create further keys without --tenant.")]
     Create {
         /// Whose key it is, for people
         name: String,
@@ -92,11 +93,12 @@ A tenant's keys reach what is the tenant's, and nothing else. Its admins make fu
         wait: bool,
     },
     /// Change what a key may do of what its role allows
-    #[command(after_help = "\
-Example of a policy, which lets a key of the role `writer` read and write what begins with `public/` in the namespace `shop`:
+    #[command(
+        after_help = "This policy limits a `writer` key to records under `public/` in the namespace `shop`:
   {\"Statement\": {\"Effect\": \"Allow\", \"Action\": \"atoll:*\", \"Resource\": \"arn:atoll:::shop/public/*\"}}
 
-`atoll key list --json` shows the policies that keys have.")]
+`atoll key list --json` shows the current policies."
+    )]
     Policy {
         /// The key, by the name that `atoll key list` shows first
         id: String,
@@ -136,7 +138,7 @@ fn rate_parser() -> RangedI64ValueParser<u32> {
 }
 
 /// Runs `key`.
-#[expect(clippy::too_many_lines, reason = "an arm for each command")]
+#[expect(clippy::too_many_lines, reason = "one match arm per subcommand")]
 pub(crate) async fn run(command: KeyCommand, context: &mut Context) -> Result<Outcome, CliError> {
     // Opens no connection yet.
     let client = context.connection.client();
@@ -216,8 +218,9 @@ fn init(path: &Path, add: bool, context: &mut Context) -> Result<Outcome, CliErr
     };
     let written = written.map_err(|error| CliError::Input(error_chain(&error)))?;
     context.output.line(&format!(
-        "{written}: whoever has it is an admin of the cluster\n\
-         next: copy it to the certificates of all nodes of all regions, and start them, or let each read it by `atoll config reload`; then atoll login --auth-key {shown}"
+        "{written}: anyone with this file is an admin of the cluster\nnext: copy it to the \
+         certificate directory of every node in every region, and start each node or run `atoll \
+         config reload` on it; then run atoll login --auth-key {shown}"
     ))?;
     Ok(Outcome::Success)
 }
@@ -254,19 +257,20 @@ async fn wait_for_regions(client: &Client, changed: &ChangedKey) -> Result<(), C
         let silent = names(|region| !region.reached && !region.other_auth_key);
         let foreign = names(|region| region.other_auth_key);
         if !is_known {
-            waiting.push("the region that was asked".to_owned());
+            waiting.push("the responding region".to_owned());
         }
         if waiting.is_empty() {
             if !silent.is_empty() {
                 let silent = silent.join(", ");
                 note(&format!(
-                    "{silent} cannot be reached, and will go by it when that has changed"
+                    "{silent} cannot be reached, and will apply the change after reconnecting"
                 ));
             }
             if !foreign.is_empty() {
                 let foreign = foreign.join(", ");
                 note(&format!(
-                    "{foreign} has another auth.key, and may never know the key: copy the same file to all nodes, and let them read it (`atoll config reload`)"
+                    "{foreign} has a different auth.key and may never accept the key: copy the \
+                     same file to all nodes and run `atoll config reload` on each"
                 ));
             }
             return Ok(());

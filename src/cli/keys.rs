@@ -13,15 +13,12 @@ use crate::model::ids::Namespace;
 
 /// Arguments of `keys`.
 #[derive(Debug, Args)]
-#[command(after_help = "\
-Examples:
+#[command(after_help = "Examples:
   atoll keys packages
   atoll keys packages --prefix lib --limit 20
   atoll keys packages --null | xargs -0 -n 1 atoll get packages
 
-Each key is one line, on a terminal and in a pipe alike: control characters and the backslash are written as \\n, \\t, \
-\\u{1b}, \\\\, so that no key can pose as two. Use --null to get keys as they are, safely; --raw if you know that they \
-hold no line feeds; --json for one object per line with size, content type and version.")]
+Prints one key per line, to both terminals and pipes. Control characters and backslashes are escaped (\\n, \\t, \\u{1b}, \\\\), so a key never spans lines. For unescaped keys, use --null, or --raw if no key contains a newline. --json prints one object per line with the size, content type and version.")]
 pub(crate) struct KeysArgs {
     /// The namespace
     namespace: Namespace,
@@ -76,11 +73,11 @@ fn print_entry(entry: &str, args: &KeysArgs, context: &mut Context) -> Result<()
         return output.raw_line(&text::json_line(entry));
     }
     let KeyEntry { key } = serde_json::from_str(entry)
-        .map_err(|error| CliError::Input(format!("the node listed what is not a key: {error}")))?;
+        .map_err(|error| CliError::Input(format!("the node returned an invalid listing entry: {error}")))?;
     if args.null {
         if key.contains('\0') {
             return Err(CliError::Input(format!(
-                "the key \"{}\" holds a NUL byte itself: list it with --json",
+                "the key \"{}\" contains a NUL byte: list it with --json",
                 text::escape(&key)
             )));
         }

@@ -10,9 +10,10 @@ use crate::model::ids::RegionId;
 #[derive(Debug, Subcommand)]
 pub(crate) enum LinkCommand {
     /// Stop sending to and taking from REGION, for maintenance and drills; survives a restart
-    #[command(after_help = "\
-Example: us-east stops talking to eu-west, both go on serving
-  atoll link pause eu-west --endpoint http://127.0.0.1:8101")]
+    #[command(
+        after_help = "Example: pause replication between us-east and eu-west while both keep serving requests
+  atoll link pause eu-west --endpoint http://127.0.0.1:8101"
+    )]
     Pause {
         /// The other region
         region: RegionId,

@@ -16,13 +16,11 @@ const KEY_BYTES_MAX: u64 = 1024;
 
 /// Arguments of `login`.
 #[derive(Debug, Args)]
-#[command(after_help = "\
-Examples:
-  atoll login                               asks for a key, as `atoll key create` has printed it
-  atoll login --auth-key certs/auth.key     as an admin, for twelve hours: whoever has that file is one
+#[command(after_help = "Examples:
+  atoll login                               prompt for an access key from `atoll key create`
+  atoll login --auth-key certs/auth.key     log in as an admin for 12 hours; this file grants admin access
 
-The key is kept in ~/.config/atoll/keys, which only you can read, and is shown to no other nodes. ATOLL_KEY in the environment \
-comes before it.
+The key is saved in ~/.config/atoll/keys, which only you can read, and is sent only to the nodes you logged in to. The ATOLL_KEY environment variable takes precedence.
 
 A copy of the CA file given with --ca is saved with the login. Log in again with --ca when the CA changes.")]
 pub(crate) struct LoginArgs {
@@ -54,12 +52,13 @@ pub(crate) async fn run(args: LoginArgs, context: &mut Context) -> Result<Outcom
         .map(|node| (node.clone(), credentials::ca_for(node, options)));
     let file = credentials::keep(&with_ca.collect::<Vec<_>>(), &key)?;
     let nodes: Vec<String> = nodes.iter().map(ToString::to_string).collect();
-    note(&format!("kept in {} for {}", file.display(), nodes.join(", ")));
+    note(&format!("saved in {} for {}", file.display(), nodes.join(", ")));
     let asked = context.connection.nodes().swap_remove(0).to_string();
     if !nodes.contains(&asked) {
         let first = &nodes[0];
         note(&format!(
-            "next: export ATOLL_ENDPOINT={first}, or give commands --endpoint; without it they ask {asked}"
+            "next: export ATOLL_ENDPOINT={first} or pass --endpoint; otherwise commands connect \
+             to {asked}"
         ));
     }
     Ok(Outcome::Success)
@@ -73,7 +72,7 @@ fn read_key() -> Result<ShownKey, CliError> {
         .then(|| tcgetattr(&stdin))
         .and_then(Result::ok);
     if let Some(shown) = &shown {
-        note("key (ID.SECRET, it is not shown here):");
+        note("access key (ID.SECRET, input is hidden):");
         let mut hidden = shown.clone();
         hidden.local_modes.remove(LocalModes::ECHO);
         // Where that does not work it is seen, and works all the same.
@@ -88,7 +87,7 @@ fn read_key() -> Result<ShownKey, CliError> {
         source,
     })?;
     ShownKey::parse(&line).ok_or_else(|| {
-        let wrong = "this is no key: it has a name, a dot and a secret, as `atoll key create` prints it";
+        let wrong = "invalid access key: expected ID.SECRET, as printed by `atoll key create`";
         CliError::Input(wrong.to_owned())
     })
 }

@@ -66,17 +66,16 @@ struct Cli {
     command: Command,
 }
 
-const EXAMPLES: &str = "\
-Examples:
-  atoll put packages vim 9.1                                 write at the default node
+const EXAMPLES: &str = "Examples:
+  atoll put packages vim 9.1                                 write to the default node
   atoll get packages vim --endpoint http://127.0.0.1:8103    read in another region
-  atoll counter add visits home 1                            count, in all regions at once
-  atoll object put --recursive holiday photos/2026           a folder, into a bucket
-  atoll status --watch                                       regions, links, lag
-  atoll digest                                               are all regions equal?
+  atoll counter add visits home 1                            increment a replicated counter
+  atoll object put --recursive holiday photos/2026           upload a directory to a bucket
+  atoll status --watch                                       monitor regions, links and lag
+  atoll digest                                               check that all regions have converged
   dpkg-query -W -f='${Package}\\t${Version}\\n' | atoll load - --namespace packages
 
-Exit codes: 0 done, 1 failed, not found or not equal, 2 wrong usage.";
+Exit codes: 0 success; 1 failure, not found or not equal; 2 usage error.";
 
 #[derive(Debug, Subcommand)]
 enum Command {

@@ -29,14 +29,13 @@ pub(crate) enum NamespaceCommand {
 
 /// Arguments of `namespace put`.
 #[derive(Debug, Args)]
-#[command(after_help = "\
-Examples:
+#[command(after_help = "Examples:
   atoll namespace put carts --conflict-policy siblings
   atoll namespace put accounts --home-region us-east --default-consistency strong
   atoll namespace put logs --quota-bytes 10GiB --quota-records 1000000
   atoll namespace put acme/ --quota-bytes 1TiB --rate 1000
 
-The last one is for all that the tenant acme has. It takes a key of the cluster itself.")]
+The last example applies to the whole tenant acme. It requires an access key that does not belong to a tenant.")]
 pub(crate) struct NamespacePutArgs {
     /// The namespace; TENANT/ for all that a tenant has
     #[arg(value_parser = parse_name)]
@@ -136,7 +135,7 @@ fn parse_limit(text: &str) -> Result<Value, String> {
         .parse::<u64>()
         .ok()
         .and_then(|number| number.checked_mul(unit));
-    let wrong = || "use a whole number, with KiB, MiB, GiB or TiB behind it for bytes, or none".to_owned();
+    let wrong = || "use a whole number, optionally followed by KiB, MiB, GiB or TiB, or use none".to_owned();
     number.map(Value::from).ok_or_else(wrong)
 }
 

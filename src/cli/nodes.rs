@@ -21,17 +21,19 @@ pub(crate) enum NodeCommand {
     /// Show the nodes of the region, and what they hold, vote for and lead
     List,
     /// Let a node of regions.toml take part, or one that was drained take part again
-    #[command(after_help = "\
-The node must be in the regions.toml of all nodes, and run. It gets copies of its partitions first.
-Example: a region of one node gets a second one
-  atoll node add us-east-2 --endpoint http://127.0.0.1:8101")]
+    #[command(
+        after_help = "The node must be running and listed in every node's regions.toml. It first receives replicas of its partitions.
+Example: add a second node to a single-node region
+  atoll node add us-east-2 --endpoint http://127.0.0.1:8101"
+    )]
     Add(ChangeArgs),
     /// Let a node lead nothing, and vote only where there are too few others: before maintenance
     Drain(ChangeArgs),
     /// Take a node out of the region, whether it runs or not
-    #[command(after_help = "\
-When it is done the node can be stopped and taken out of regions.toml. To give it an empty disk, remove it, empty its
-data folder, start it and add it.")]
+    #[command(
+        after_help = "Afterwards, the node can be stopped and deleted from regions.toml. To replace a node's \
+         disk, remove the node, empty its data directory, start it and add it again."
+    )]
     Remove {
         #[command(flatten)]
         change: ChangeArgs,
@@ -96,7 +98,7 @@ async fn wait(
         let leads = found.map_or(0, |found| found.leads);
         if told.replace((nodes.settled, leads)) != Some((nodes.settled, leads)) {
             note(&format!(
-                "{name}: {} of {} partitions are as wanted, it leads {leads}",
+                "{name}: {} of {} partitions are settled; this node leads {leads}",
                 nodes.settled, nodes.partitions
             ));
         }
@@ -105,7 +107,7 @@ async fn wait(
 }
 
 fn table(nodes: &RegionNodes) -> String {
-    let header = ["node", "state", "reached", "copies", "votes", "leads"];
+    let header = ["node", "state", "reachable", "replicas", "votes", "leads"];
     let mut table = text::table(&header, 3..6);
     // It is short: no line below its head.
     table.load_preset(presets::NOTHING);
@@ -120,15 +122,12 @@ fn table(nodes: &RegionNodes) -> String {
         ]);
     }
     let settled = if nodes.settled == nodes.partitions {
-        "all partitions are as wanted".to_owned()
+        "all partitions are settled".to_owned()
     } else {
-        format!(
-            "{} of {} partitions are as wanted",
-            nodes.settled, nodes.partitions
-        )
+        format!("{} of {} partitions are settled", nodes.settled, nodes.partitions)
     };
     format!(
-        "{}\nregion {}, {} copies of each partition vote; {settled}",
+        "{}\nregion {}, {} voting replicas per partition; {settled}",
         table.trim_fmt(),
         nodes.region,
         nodes.replication_factor
@@ -159,6 +158,6 @@ mod tests {
         let text = table(&nodes);
         assert!(text.contains("eu-1  active     yes"), "{text}");
         assert!(text.contains("eu-2  not added  no"), "{text}");
-        assert!(text.ends_with("60 of 64 partitions are as wanted"), "{text}");
+        assert!(text.ends_with("60 of 64 partitions are settled"), "{text}");
     }
 }

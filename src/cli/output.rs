@@ -55,7 +55,7 @@ impl Output {
 
     /// Writes a value as JSON on one line.
     pub(crate) fn json(&mut self, value: &impl Serialize) -> Result<(), CliError> {
-        let json = serde_json::to_string(value).expect("what is shown is plain data with text keys");
+        let json = serde_json::to_string(value).expect("output types are plain data with string keys");
         self.raw_line(&text::json_line(&json))
     }
 

@@ -51,7 +51,8 @@ impl Pages {
             self.remaining = Some(0);
         } else if self.after == next {
             return Err(CliError::Input(
-                "the node gave the same page again, so the listing would not end; is it of another version?"
+                "the node returned the same page again, so the listing would not end; check \
+                 whether the node runs a different version"
                     .to_owned(),
             ));
         }

@@ -19,15 +19,13 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Arguments of `scrub`.
 #[derive(Debug, Args)]
-#[command(after_help = "\
-Examples:
-  atoll scrub          when each node has read all its rows last, and what it has found
-  atoll scrub --now    read them now, and wait for it
+#[command(after_help = "Examples:
+  atoll scrub          show when each node last completed a scrub, and its findings
+  atoll scrub --now    start a scrub and wait for it to finish
 
-Each node reads all its rows again and again ([storage] scrub_interval_ms in regions.toml), and takes the right ones from another node \
-where some have changed on the disk without being written, or where most nodes of its region, or most regions, have others; `atoll conflicts` shows what they were. \
-Only nodes that --config or --endpoint names are asked. The exit code is 1 if a node does not answer, or has rows that cannot be read or are not right still. \
-A copy that could not be compared is named, and does not change the exit code: ask again when `atoll status` shows it well.")]
+Each node periodically reads all its rows ([storage] scrub_interval_ms in regions.toml). It repairs rows from another node if they are corrupt on disk, or if they differ from the majority of its region's nodes or the majority of regions. `atoll conflicts` shows the replaced values.
+
+Only the nodes named by --config or --endpoint are queried. The exit code is 1 if a node does not respond or has unreadable or unrepaired rows. A replica that could not be compared is reported but does not affect the exit code; run the command again once `atoll status` shows it as healthy.")]
 pub(crate) struct ScrubArgs {
     #[command(flatten)]
     survey: SurveyArgs,
@@ -38,15 +36,12 @@ pub(crate) struct ScrubArgs {
 
 /// Arguments of `repair`.
 #[derive(Debug, Args)]
-#[command(after_help = "\
-Example:
-  atoll repair --from eu-west    where rows differ, eu-west is right
+#[command(after_help = "Example:
+  atoll repair --from eu-west    where rows differ, use the rows from eu-west
 
-Only for regions that differ though they have the same changes, which `atoll scrub` tells: of three regions the odd one has taken the rows of the others by itself. \
-`atoll conflicts` shows the values that are replaced. Only nodes that --config or --endpoint names do it: name all.
+Use this when `atoll scrub` reports that regions differ despite having applied the same changes. If two of three regions agree, the third is repaired automatically. `atoll conflicts` shows the replaced values. Only the nodes named by --config or --endpoint are repaired, so name all of them.
 
-Also for a counter that was added to while its row was damaged: all regions have the same value then, and nobody can tell whether it is right. The log of the node names it. \
-Add what it lacks, or take off what is too much, and say so with this command.")]
+Also use this for a counter that was updated while its row was corrupt. All regions then have the same value, but it may be wrong. The node's log identifies the counter. Correct it by adding or subtracting the difference, then confirm the value with this command.")]
 pub(crate) struct RepairArgs {
     #[command(flatten)]
     survey: SurveyArgs,
@@ -116,7 +111,7 @@ fn line(report: &Report) -> String {
         Ok(answer) => answer,
         Err(error) => {
             let what = match error {
-                ClientError::Refused { .. } => "refused",
+                ClientError::Refused { .. } => "rejected",
                 _ => "unreachable",
             };
             return format!(
@@ -130,34 +125,37 @@ fn line(report: &Report) -> String {
     let unread: Vec<usize> = scrub.unread.iter().map(|unread| unread.partition).collect();
     let ended = match (scrub.unread.first(), &scrub.ended) {
         (Some(first), _) => format!(
-            "partition {} could not be read, and is tried again soon ({})",
+            "partition {} could not be read and will be retried soon ({})",
             text::ranges(&unread),
             text::escape(&first.error)
         ),
         (None, Some(ended)) => format!("all rows read at {}", text::escape(ended)),
-        (None, None) => "not all rows read yet since it was started".to_owned(),
+        (None, None) => "no scrub completed since the node started".to_owned(),
     };
     let partitions = |of: &[DamagedPartition]| -> Vec<usize> { of.iter().map(|of| of.partition).collect() };
     let (damaged, undecided) = (partitions(&scrub.damaged), partitions(&scrub.undecided));
     let found = match (scrub.repaired, damaged.is_empty()) {
-        (0, true) => "nothing was damaged".to_owned(),
-        (repaired, true) => format!("{repaired} damaged places repaired"),
+        (0, true) => "no corruption found".to_owned(),
+        (repaired, true) => format!("{repaired} corrupt ranges repaired"),
         (repaired, false) => format!(
-            "{repaired} damaged places repaired; rows of partition {} are damaged, and no node that is reached can repair them",
+            "{repaired} corrupt ranges repaired; rows of partition {} are corrupt, and no \
+             reachable node can repair them",
             text::ranges(&damaged)
         ),
     };
     let differs = match undecided.is_empty() {
         true => String::new(),
         false => format!(
-            "; rows of partition {} differ from those of other regions, and no majority tells which are right: see `atoll repair --help`",
+            "; rows of partition {} differ from other regions, and there is no majority to \
+             resolve the difference: see `atoll repair --help`",
             text::ranges(&undecided)
         ),
     };
     let inside = match scrub.differing_from_leader.as_slice() {
         [] => String::new(),
         partitions => format!(
-            "; rows of partition {} differ from those of their leader: most nodes of the region settle that, so start those that are away",
+            "; rows of partition {} differ from the leader's: resolving this requires a majority \
+             of the region's nodes, so start any that are down",
             text::ranges(partitions)
         ),
     };
@@ -172,7 +170,8 @@ fn not_compared(kind: &str, copies: &BTreeMap<String, Vec<usize>>) -> String {
     for (name, partitions) in copies {
         let (name, partitions) = (text::escape(name), text::ranges(partitions));
         said += &format!(
-            "; partition {partitions} not compared with {kind} {name}, which was away or not in step"
+            "; partition {partitions} not compared with {kind} {name}, which was unreachable or \
+             not in sync"
         );
     }
     said

@@ -8,25 +8,30 @@ use crate::model::ids::{NodeId, RegionId};
 pub enum ChangeError {
     /// It is of another cluster, or of the same with other partitions.
     #[error(
-        "{0} cannot change: it is in every data folder, certificate and link of the cluster; set it back"
+        "{0} cannot change: the cluster's data directories, certificates and links depend on it; \
+         revert the change"
     )]
     Fixed(&'static str),
     /// What is read only when the process starts.
     #[error(
-        "{0} of this node has changed: that is read only when its process starts; set it back, or restart this node"
+        "{0} of this node has changed, but is read only at startup: revert the change or restart \
+         this node"
     )]
     NeedsRestart(&'static str),
     #[error(
-        "region {0} is only in one of both files: regions are added and removed by restarting the nodes, one after the other; do that, or set it back"
+        "region {0} was added or removed, which requires a rolling restart: restart the nodes \
+         one at a time, or revert the change"
     )]
     Region(RegionId),
     /// This node is gone from its region.
     #[error(
-        "{node} is not in region {region} any more, and is running: remove it first (`atoll node remove {node}`) and stop it"
+        "{node} is no longer listed in region {region} but is still running: remove it first \
+         (`atoll node remove {node}`) and stop it"
     )]
     Itself { node: NodeId, region: RegionId },
     #[error(
-        "{} still take(s) part in region {region}, and the file does not have them: `atoll node remove` them first", .nodes.join(", ")
+        "the file omits current members of region {region} ({}): remove them with `atoll node \
+         remove` first", .nodes.join(", ")
     )]
     Members { region: RegionId, nodes: Vec<String> },
 }
@@ -61,9 +66,9 @@ impl ClusterConfig {
             return Err(ChangeError::Itself { node, region });
         }
         for (what, is_changed) in [
-            ("the address for HTTP", before.http_listen != after.http_listen),
-            ("the address for QUIC", before.quic_listen != after.quic_listen),
-            ("the address for S3", before.s3_listen != after.s3_listen),
+            ("the HTTP address", before.http_listen != after.http_listen),
+            ("the QUIC address", before.quic_listen != after.quic_listen),
+            ("the S3 address", before.s3_listen != after.s3_listen),
             ("[https]", self.https != next.https),
             ("[storage]", self.storage != next.storage),
         ] {
@@ -132,15 +137,19 @@ node = [{ id = 'u1', http = 'u:1', quic = 'u:2' }]
                 "partitions = 16",
                 "the number of partitions cannot change",
             ),
-            ("id = 'us'", "id = 'ap'", "region us is only in one"),
-            ("'a:2'", "'a:3'", "the address for QUIC of this node has changed"),
+            ("id = 'us'", "id = 'ap'", "region us was added or removed"),
+            ("'a:2'", "'a:3'", "the QUIC address of this node has changed"),
             (
                 "'a:2'",
                 "'a:2', s3 = 'a:3'",
-                "the address for S3 of this node has changed",
+                "the S3 address of this node has changed",
             ),
-            ("id = 'n1'", "id = 'n9'", "n1 is not in region eu any more"),
-            ("id = 'n2'", "id = 'n9'", "n2 still take(s) part in region eu"),
+            ("id = 'n1'", "id = 'n9'", "n1 is no longer listed in region eu"),
+            (
+                "id = 'n2'",
+                "id = 'n9'",
+                "omits current members of region eu (n2)",
+            ),
             (
                 "partitions = 8",
                 "partitions = 8\n[storage]\nblock_cache_bytes = 16777216",

@@ -13,9 +13,9 @@ use crate::model::limits;
 /// Why there is no usable configuration.
 #[derive(Debug, thiserror::Error)]
 pub enum ConfigError {
-    #[error("cannot read the configuration {}: name an existing file with --config", path.display())]
+    #[error("cannot read the configuration {}: specify an existing file with --config", path.display())]
     Read { path: PathBuf, source: io::Error },
-    #[error("{} is larger than {} bytes: it is not a configuration of Atoll", path.display(), limits::CONFIG_BYTES_MAX)]
+    #[error("{} is larger than {} bytes, so it is not an Atoll configuration", path.display(), limits::CONFIG_BYTES_MAX)]
     TooLarge { path: PathBuf },
     #[error("{file}:{line}: {field}: {mistake}")]
     Invalid {
@@ -30,11 +30,13 @@ pub enum ConfigError {
     #[error("there is no node {node} in the configuration: use one of {known}, or add it")]
     UnknownNode { node: NodeId, known: String },
     #[error(
-        "region {region} has {count} nodes, and one address cannot stand for all of them: name each of them, as NODE=HOST:PORT"
+        "region {region} has {count} nodes, which cannot share one address: specify each as \
+         NODE=HOST:PORT"
     )]
     SeveralNodes { region: RegionId, count: usize },
     #[error(
-        "region {region} has {nodes} nodes in the configuration, more than --nodes {wanted}: ask for more, or leave --nodes out"
+        "region {region} has {nodes} nodes in the configuration, more than --nodes {wanted}: \
+         increase or omit --nodes"
     )]
     MoreNodes {
         region: RegionId,
@@ -42,7 +44,8 @@ pub enum ConfigError {
         wanted: usize,
     },
     #[error(
-        "cannot make node {number} of region {region} from node {first}: {reason}; write its [[region.node]] into the configuration"
+        "cannot derive node {number} of region {region} from node {first}: {reason}; add a \
+         [[region.node]] for it to the configuration"
     )]
     Underived {
         region: RegionId,
@@ -50,7 +53,7 @@ pub enum ConfigError {
         number: usize,
         reason: Box<Underived>,
     },
-    #[error("region {0} does not dial itself: name another region with --peer, or a node of another one")]
+    #[error("region {0} does not dial itself: pass another region, or a node in another region, to --peer")]
     OwnRegion(RegionId),
     #[error(
         "node {node} cannot share a machine with node {other}: {field} {address} is taken; give each its own port"
@@ -69,15 +72,15 @@ pub enum ConfigError {
 pub enum Underived {
     #[error(transparent)]
     Name(#[from] NameError),
-    #[error("the name {0} is that of another node")]
+    #[error("the name {0} is already used by another node")]
     NameTaken(NodeId),
-    #[error("the port of {field} would be {port}, and the last one is 65535")]
+    #[error("the port of {field} would be {port}, above the maximum of 65535")]
     Port {
         /// `http`, `quic`, `s3`, or one of these with `_listen`.
         field: &'static str,
         port: usize,
     },
-    #[error("{field} {address} is that of node {other}")]
+    #[error("{field} {address} is already used by node {other}")]
     AddressTaken {
         /// `http`, `quic` or `s3`.
         field: &'static str,
@@ -90,7 +93,7 @@ pub enum Underived {
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum Mistake {
     /// Not UTF-8, as some editors and shells write.
-    #[error("this is not UTF-8, as TOML has to be: save the file in that encoding")]
+    #[error("the file is not UTF-8, which TOML requires: save it as UTF-8")]
     NotUtf8,
     #[error("{message}, in `{shown}`: the file must be valid TOML")]
     Syntax { message: String, shown: String },
@@ -112,7 +115,8 @@ pub enum Mistake {
     #[error(transparent)]
     Factor(#[from] FactorError),
     #[error(
-        "name the two regions: between = [\"A\", \"B\"] for both directions, or from = \"A\" and to = \"B\" for one"
+        "specify two regions: between = [\"A\", \"B\"] for both directions, or from = \"A\" and \
+         to = \"B\" for one"
     )]
     LinkEnds,
     #[error("there is no region {region}: use one of {known}, or add its [[region]]")]
@@ -120,24 +124,25 @@ pub enum Mistake {
     #[error("{0} cannot be linked with itself: a link joins two regions")]
     LinkedWithItself(RegionId),
     #[error(
-        "{address} cannot be dialled by others: name an address that they reach, and put {address} into {listen_field}"
+        "{address} cannot be dialed: specify an address that clients and peers can reach, and \
+         move {address} to {listen_field}"
     )]
     Unreachable {
         address: HostPort,
         listen_field: &'static str,
     },
-    #[error("the node listens at {0} for HTTP already: give S3 a port of its own")]
+    #[error("the node already listens on {0} for HTTP: use a separate port for S3")]
     ListensForHttp(HostPort),
-    #[error("{0:?} is no domain: use a DNS name without a port, such as s3.example.org")]
+    #[error("{0:?} is not a valid domain: use a DNS name without a port, such as s3.example.org")]
     Domain(String),
-    #[error("{what} {value} is used already on line {first_line}: each must be unique in the cluster")]
+    #[error("{what} {value} is already used on line {first_line}: each must be unique in the cluster")]
     Duplicate {
         /// `region`, `node`, `HTTP address (TCP)`, `QUIC address (UDP)`, `S3 address (TCP)` or `link`.
         what: &'static str,
         value: String,
         first_line: usize,
     },
-    #[error("{0:?} is no role: use admin, writer, reader or none")]
+    #[error("{0:?} is not a valid role: use admin, writer, reader or none")]
     Anonymous(String),
     #[error("there is no region: add a [[region]] with an id and a [[region.node]]")]
     NoRegions,

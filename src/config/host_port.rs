@@ -29,7 +29,7 @@ pub enum HostPortError {
     #[error("{0:?} has no port: write host:port, such as 127.0.0.1:8101")]
     NoPort(String),
     /// A port that is no number from 1 to 65535. Port 0 would be another one at each start, so no peer could dial it.
-    #[error("{0:?} has no valid port: use a number from 1 to 65535 behind the colon")]
+    #[error("{0:?} has no valid port: use a number from 1 to 65535 after the colon")]
     Port(String),
     #[error(
         "{0:?} has no valid host: use an IP address ([...] around IPv6) or a DNS name of a-z, 0-9, '-', '_' and '.'"
@@ -54,7 +54,7 @@ impl HostPort {
     /// # Panics
     /// With port 0.
     pub fn with_port(&self, port: u16) -> Self {
-        assert!(port != 0, "nobody can dial port 0");
+        assert!(port != 0, "port 0 cannot be dialed");
         Self {
             host: self.host.clone(),
             port,

@@ -85,7 +85,7 @@ fn what_is_commented_out_in_the_shipped_file_is_accepted() {
 
 #[test]
 fn links_name_two_regions_that_there_are() {
-    let missing = "name the two regions";
+    let missing = "specify two regions";
     for (lines, line, field, words) in [
         ("[[link]]\nround_trip_ms = 1\n", 14, "link", vec![missing]),
         ("[[link]]\nfrom = \"us-east\"\n", 14, "link", vec![missing]),

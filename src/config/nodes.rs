@@ -45,7 +45,7 @@ impl ClusterConfig {
             filled.regions[index].replication_factor =
                 ReplicationFactor::of_region(i64::try_from(count).ok(), count)
                     .or_else(|_| ReplicationFactor::of_region(None, count))
-                    .expect("every number of nodes has a default");
+                    .expect("every node count has a default replication factor");
         }
         Ok(filled)
     }
@@ -214,19 +214,19 @@ mod tests {
         for (text, words) in [
             (
                 with("eu-west-1", "us-east-2"),
-                "the name us-east-2 is that of another node",
+                "the name us-east-2 is already used by another node",
             ),
             (
                 with("127.0.0.1:8102", "127.0.0.1:8201"),
-                "http 127.0.0.1:8201 is that of node eu-west-1",
+                "http 127.0.0.1:8201 is already used by node eu-west-1",
             ),
             (
                 with("127.0.0.1:7103", "127.0.0.1:7201"),
-                "quic 127.0.0.1:7201 is that of node ap-south-1",
+                "quic 127.0.0.1:7201 is already used by node ap-south-1",
             ),
             (
                 with("127.0.0.1:8103", "127.0.0.1:9201"),
-                "s3 127.0.0.1:9201 is that of node ap-south-1",
+                "s3 127.0.0.1:9201 is already used by node ap-south-1",
             ),
             (
                 with("127.0.0.1:7101", "127.0.0.1:65500"),

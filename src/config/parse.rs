@@ -128,7 +128,7 @@ impl Source<'_> {
         let rate = number("auth.anonymous_rate", raw.anonymous_rate.as_ref())?;
         let burst = number("auth.anonymous_burst", raw.anonymous_burst.as_ref())?;
         if let Some(raw) = raw.anonymous_burst.as_ref().filter(|_| rate == 0 && burst > 0) {
-            let mistake = "it limits nothing by itself: add anonymous_rate".to_owned();
+            let mistake = "a burst has no effect without a rate: add anonymous_rate".to_owned();
             return Err(self.refuse("auth.anonymous_burst", raw.span(), Mistake::Shape(mistake)));
         }
         Ok(RateLimit::new(rate, burst))
@@ -298,7 +298,8 @@ impl Source<'_> {
             let Some(raw) = &raw.s3_listen else {
                 return Ok(None);
             };
-            let mistake = "nobody could dial it: add s3, the address that clients use".to_owned();
+            let mistake =
+                "there is no advertised S3 address: add s3, the address that clients use".to_owned();
             return Err(self.refuse(listen_field, raw.span(), Mistake::Shape(mistake)));
         };
         let dialled = self.dialled("region.node.s3", "s3_listen", raw_s3)?;

@@ -26,7 +26,10 @@ pub(super) fn refused(text: &str, line: usize, field: &str, words: &[&str]) {
     for word in words {
         assert!(message.contains(word), "{word:?} is missing in: {message}");
     }
-    assert!(!message.trim_end().contains('\n'), "one line: {message}");
+    assert!(
+        !message.trim_end().contains('\n'),
+        "expected a single line: {message}"
+    );
 }
 
 fn two_with(old: &str, new: &str) -> String {
@@ -136,7 +139,7 @@ fn a_replication_factor_belongs_to_a_region_and_fits_its_nodes() {
     };
     ClusterConfig::parse("regions.toml", &with("1")).unwrap();
     for (factor, word) in [
-        ("3", "3 replicas need 3 nodes, and the region has 1"),
+        ("3", "3 replicas need 3 nodes, but the region has 1"),
         ("2", "2 is even"),
         ("0", "0 is out of range"),
         ("-1", "-1 is out of range"),
@@ -330,8 +333,8 @@ fn addresses_are_a_host_and_a_port_that_others_can_dial() {
         ("127.0.0.1", ["no port", "host:port"]),
         ("127.0.0.1:0", ["no valid port", "1 to 65535"]),
         ("http://localhost:80", ["no valid host", "DNS name"]),
-        ("0.0.0.0:8101", ["cannot be dialled", "http_listen"]),
-        ("[::]:8101", ["cannot be dialled", "http_listen"]),
+        ("0.0.0.0:8101", ["cannot be dialed", "http_listen"]),
+        ("[::]:8101", ["cannot be dialed", "http_listen"]),
     ] {
         refused(
             &minimal_with("127.0.0.1:8101", address),
@@ -377,7 +380,7 @@ fn s3_has_a_port_of_its_own_that_others_can_dial() {
             "s3 = \"a:1\"\ns3_listen = \"0.0.0.0:8101\"\n",
             9,
             "s3_listen",
-            "a port of its own",
+            "a separate port for S3",
         ),
     ] {
         refused(

@@ -201,7 +201,7 @@ impl Table<'_> {
         range: RangeInclusive<u64>,
         default: u64,
     ) -> Result<T, ConfigError> {
-        debug_assert!(range.contains(&default), "the default of {field}");
+        debug_assert!(range.contains(&default), "the default of {field} is out of range");
         self.known.push(field);
         let number = match self.given.get(field) {
             Some(raw) => {

@@ -158,7 +158,10 @@ impl ClusterConfig {
         name: &RegionId,
         address: &HostPort,
     ) -> Result<(), ConfigError> {
-        let node: NodeId = name.as_str().parse().expect("regions and nodes are named alike");
+        let node: NodeId = name
+            .as_str()
+            .parse()
+            .expect("region and node names have the same syntax");
         let is_region = self.region_ids().any(|id| id == *name);
         match self.single_node(name) {
             Ok(only) => {
@@ -184,7 +187,7 @@ impl ClusterConfig {
         }
         let mut nodes = self.regions.iter_mut().flat_map(|region| &mut region.nodes);
         let found = nodes.find(|other| other.id == *node);
-        found.expect("it was found right above").quic = address.clone();
+        found.expect("the node lookup above succeeded").quic = address.clone();
         Ok(())
     }
 

@@ -198,7 +198,7 @@ impl AccessCatalog {
         }
         if let Some((first, error)) = unreadable.first_key_value() {
             let keys = unreadable.len();
-            tracing::warn!(keys, %first, %error, "keys of clients are refused, or some of their secrets, since this node cannot read them");
+            tracing::warn!(keys, %first, %error, "rejecting access keys or secrets that this node cannot read");
         }
     }
 
@@ -378,7 +378,8 @@ impl Catalog for AccessCatalog {
         let Some(auth_key) = &self.rules.auth_key else {
             if self.rules.names.is_some() && !self.lacks_auth_key.swap(true, Ordering::Relaxed) {
                 tracing::error!(
-                    "clients of this cluster have keys, but this node has no auth.key: it serves nobody until it has the one of the other nodes"
+                    "this cluster has access keys, but this node has no auth.key and rejects all \
+                     clients: copy auth.key from another node"
                 );
             }
             return Ok(());
@@ -397,8 +398,10 @@ impl Catalog for AccessCatalog {
         };
         if let Some(last) = row.versions().last().filter(|_| is_spoilt) {
             let by = last.dot.replica;
-            let detail =
-                format!("the record of key {id}; or the nodes there have another auth.key than this one");
+            let detail = format!(
+                "invalid record for access key {id}; the writer may also be using a \
+                     different auth.key"
+            );
             self.breaches.note(Breach::ForgedKey, &by, &detail);
         }
         let Some(key) = key else { return Ok(()) };

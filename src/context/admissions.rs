@@ -379,7 +379,7 @@ mod tests {
         assert!(admissions.admit(0, None).is_err());
         let kept = places[0].clone();
         drop(places);
-        assert_eq!(admissions.under_way(), 1, "who still works on it keeps its place");
+        assert_eq!(admissions.under_way(), 1, "a remaining clone holds the slot");
         drop(kept);
         assert_eq!(admissions.under_way(), 0);
         assert!(admissions.admit(0, Some("removed".to_owned())).is_err());
@@ -422,7 +422,7 @@ mod tests {
         let small = admissions.admit(limits::SMALL_BODY_BYTES_MAX, None).unwrap();
         assert!(
             small.count_body(limits::BATCH_BODY_BYTES_MAX).is_err(),
-            "it is not small any more"
+            "the body is no longer small"
         );
         drop((bodies, small));
         assert_eq!(admissions.under_way.node.used(Budget::BodyBytes), 0);
@@ -438,7 +438,11 @@ mod tests {
         let first = admission.count_answer(page.clone()).unwrap();
         let second = admission.count_answer(page.clone()).unwrap();
         drop(admission);
-        assert_eq!(admissions.under_way(), 0, "nobody works on what is only read");
+        assert_eq!(
+            admissions.under_way(),
+            0,
+            "an unread response is not an in-flight request"
+        );
         let rest = first.slice(first.len() - 1..);
         drop(first);
         let other = admissions.admit(0, None).unwrap();

@@ -59,7 +59,8 @@ impl Breaches {
         // The first, the second, the fourth and so on.
         if count.is_power_of_two() {
             let breach = breach.name();
-            tracing::warn!(%by, breach, %detail, count, "refused what no node may do: see docs/security.md, and revoke its certificate if it was stolen");
+            tracing::warn!(%by, breach, %detail, count, "rejected a protocol violation: see docs/security.md, and revoke the node's \
+                 certificate if it was stolen");
         }
     }
 

@@ -48,7 +48,8 @@ impl Configuration for FixedConfiguration {
 
     fn reload(&self, _: &[String]) -> Result<ConfigurationView, RegionError> {
         Err(RegionError::Conflict(
-            "this node reads its configuration only when it starts (as in `atoll dev`): stop it and start it again"
+            "this node reads its configuration only at startup (as in `atoll dev`): restart it \
+             to apply changes"
                 .to_owned(),
         ))
     }

@@ -49,7 +49,7 @@ impl ConflictCounts {
     pub fn note(&self, resolved: &[Resolved]) {
         for way in resolved {
             let place = Resolved::ALL.iter().position(|other| other == way);
-            self.0[place.expect("all ways are in the list")].note();
+            self.0[place.expect("every resolution type is listed")].note();
         }
     }
 
@@ -81,7 +81,7 @@ pub const fn powers<const N: usize>(first: u64, factor: u64) -> [u64; N] {
 
 impl Histogram {
     pub fn new(ends: &'static [u64]) -> Self {
-        debug_assert!(ends.is_sorted(), "ranges follow each other");
+        debug_assert!(ends.is_sorted(), "bucket bounds must be sorted");
         Self {
             ends,
             counts: (0..=ends.len()).map(|_| Counter::default()).collect(),

@@ -24,7 +24,8 @@ pub enum RegionError {
     Overloaded(String),
     /// The region has trouble, and the request can wait; nothing was done.
     #[error(
-        "this region is {} and refuses requests of low priority: nothing was done; try again after {} s, elsewhere, or without Atoll-Priority",
+        "this region is {} and is rejecting low-priority requests: nothing was changed; retry \
+         after {} s, in another region, or without Atoll-Priority",
         .0.state.name(),
         .0.retry_after_seconds
     )]
@@ -48,7 +49,8 @@ pub enum RegionError {
     /// Another node of the region leads the partition; nothing was done. Region-internal: clients see it only when nobody
     /// leads until their time is over.
     #[error(
-        "no node of this region leads the partition at the moment: nothing was done; try again in a second, or in another region"
+        "the partition currently has no leader in this region: nothing was changed; retry in a \
+         second or in another region"
     )]
     NotLeader {
         /// Who leads, as far as this node knows.
@@ -57,7 +59,8 @@ pub enum RegionError {
     /// These partitions are not here; nothing was done. Who was asked by another node of the region says it of itself, clients are told
     /// it of all that are heard.
     #[error(
-        "no node that is heard holds partition {}: start the nodes that do (`atoll node list` shows who is not reached), or ask another region",
+        "no reachable node holds partition {}: start the nodes that do (`atoll node list` shows \
+         which are unreachable), or use another region",
         listed(.0)
     )]
     NotHeld(Box<PartitionSet>),
@@ -69,13 +72,13 @@ pub enum RegionError {
     #[error("{0}")]
     Internal(String),
     /// The client may not do it, which another node has not known; nothing was done.
-    #[error("{0}: nothing was done")]
+    #[error("{0}: nothing was changed")]
     NotAllowed(String),
     /// The write adds to a namespace that has used up its quota, or whose tenant has; nothing was done.
     #[error("{0}")]
     QuotaUsedUp(String),
     /// As [`Self::NotAllowed`], to somebody who has shown no key; nothing was done.
-    #[error("{0}: nothing was done; show a key")]
+    #[error("{0}: nothing was changed; provide an access key")]
     KeyNeeded(String),
     /// The write is based on bucket settings that have changed since. Nothing was written.
     #[error("the bucket's settings changed during the write and nothing was written: try again")]
@@ -122,7 +125,7 @@ impl RegionError {
 
     /// What was asked was answered as something else.
     pub fn unexpected() -> Self {
-        Self::Internal("a request was answered as something else".to_owned())
+        Self::Internal("the response type does not match the request".to_owned())
     }
 }
 

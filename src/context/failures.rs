@@ -22,12 +22,8 @@ pub async fn keep_going<F: Future<Output = ()>>(what: &'static str, begin: impl 
         let Err(panic) = ended else { return };
         let text = panic.downcast_ref::<String>().map(String::as_str);
         let text = text.or_else(|| panic.downcast_ref::<&str>().copied());
-        let panic = text.unwrap_or("no text");
-        tracing::error!(
-            what,
-            panic,
-            "work in the background has panicked, and begins anew"
-        );
+        let panic = text.unwrap_or("no panic message");
+        tracing::error!(what, panic, "background task panicked; restarting it");
         tokio::time::sleep(PAUSE).await;
     }
 }
@@ -72,7 +68,10 @@ mod tests {
     async fn work_that_panics_begins_anew_and_what_is_done_beside_it_goes_on() {
         let (begun, beside) = (AtomicU32::new(0), AtomicU32::new(0));
         let failing = keep_going("a test", || async {
-            assert!(begun.fetch_add(1, Ordering::SeqCst) == 2, "it fails twice");
+            assert!(
+                begun.fetch_add(1, Ordering::SeqCst) == 2,
+                "the first two attempts fail"
+            );
         });
         let other = keep_going("another one", || async {
             tokio::time::sleep(PAUSE * 5).await;

@@ -195,7 +195,8 @@ impl GroupTable {
     pub fn expelled(&self) -> Option<String> {
         self.is_expelled.load(Ordering::Acquire).then(|| {
             format!(
-                "{} was removed from its region: use another node. Stop it; to add it again, empty its data folder first",
+                "{} was removed from its region: use another node. Stop the removed node, and \
+                 empty its data directory before adding it again",
                 self.own
             )
         })
@@ -317,7 +318,7 @@ impl GroupTable {
     /// # Panics
     /// In a region of one node.
     pub fn update(&self, partition: PartitionId, change: impl FnOnce(&mut GroupView)) {
-        let mut groups = self.lock().expect("a region of one node has no groups");
+        let mut groups = self.lock().expect("a single-node region has no groups");
         let group = &mut groups[usize::from(partition.0)];
         let before = *group;
         change(group);

@@ -17,13 +17,14 @@ use crate::model::placement::SYSTEM_PARTITION;
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum NotHome {
     #[error(
-        "the namespace has no home region, which consistency strong needs: configure one (`atoll namespace put`), or use global_quorum"
+        "the namespace has no home region, which strong consistency requires: configure one \
+         (`atoll namespace put`), or use global_quorum"
     )]
     None,
     #[error("the home region of the namespace is {0}")]
     Elsewhere(RegionId),
     /// This region takes over and does not have everything yet.
-    #[error("{home} takes over as the home region of the namespace and {waits_for}: try again")]
+    #[error("{home} is taking over as the home region of the namespace and {waits_for}: try again")]
     TakingOver { home: RegionId, waits_for: String },
     /// This region is the home, but may be missing writes that it lost in a rollback.
     #[error(
@@ -34,7 +35,7 @@ pub enum NotHome {
 
 impl NotHome {
     pub(crate) fn lacks_writes(home: RegionId, last_home: RegionId) -> Self {
-        let waits_for = format!("waits for what {last_home} has written");
+        let waits_for = format!("is waiting for writes from {last_home}");
         Self::TakingOver { home, waits_for }
     }
 }
@@ -119,7 +120,10 @@ pub(crate) fn check_home(
         return Ok(());
     }
     let Some(needs) = takeover.needs else {
-        let waits_for = format!("waits until {} has finished what it has begun", takeover.from);
+        let waits_for = format!(
+            "is waiting for {} to finish its in-flight requests",
+            takeover.from
+        );
         return Err(NotHome::TakingOver { home, waits_for });
     };
     // What this node does not hold is asked of one that does, which looks at its own.

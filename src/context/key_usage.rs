@@ -80,8 +80,9 @@ impl TenantUsage {
         }
         Err(TooManyRequests {
             detail: format!(
-                "the admins of your tenant have changed {} things here, and may go on with one each {} s: nothing was done; wait as long as Retry-After \
-                 says, or ask an admin of the cluster",
+                "your tenant's admins have used up their burst of {} changes on this node and \
+                 are limited to one every {} s: nothing was changed; retry after the Retry-After \
+                 interval, or contact a cluster admin",
                 limits::TENANT_CHANGES_MAX,
                 limits::TENANT_CHANGE_INTERVAL_MS / 1000
             ),
@@ -176,8 +177,8 @@ impl KeyUsage {
         let (rate, burst) = (limit.rate(), limit.burst());
         Err(TooManyRequests {
             detail: format!(
-                "{who} may make {rate} requests a second in this region, and {burst} at once: nothing was done; wait as long as Retry-After says, or \
-                 {way_out}"
+                "{who} may make {rate} requests per second in this region, with a burst of \
+                 {burst}: nothing was changed; retry after the Retry-After interval, or {way_out}"
             ),
             retry_after_seconds: rounded_up(wait),
         })
@@ -195,7 +196,7 @@ impl KeyUsage {
             tracing::warn!(
                 key,
                 reason,
-                "requests are refused, since too many come with this key: see docs/security.md"
+                "rejecting requests because this key has exceeded its limit: see docs/security.md"
             );
         }
     }
@@ -212,8 +213,8 @@ pub fn count_request(
     usage: &KeyUsage,
 ) -> Result<(), TooManyRequests> {
     let whose = match usage.key {
-        Some(_) => ("this key", "ask an admin for more (`atoll key limit`)"),
-        None => ("whoever shows no key, all together,", "show a key"),
+        Some(_) => ("this key", "have an admin raise the limit (`atoll key limit`)"),
+        None => ("all anonymous clients together", "use an access key"),
     };
     usage.count(context, limit, whose)?;
     // Behind that of the key: what is refused there takes nothing from the others.
@@ -223,7 +224,7 @@ pub fn count_request(
     let limit = context.namespaces.read(&tenant.all, |known| known.limit);
     let whose = (
         "all keys of your tenant together",
-        "ask an admin of the cluster for more",
+        "have a cluster admin raise the limit",
     );
     tenant.usage.count(context, limit, whose)
 }

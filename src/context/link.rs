@@ -22,8 +22,8 @@ use crate::wire::messages::Ping;
 /// How long a link stays quarantined after the last stamp that was refused: the sender tries again each second.
 pub(crate) const QUARANTINE: Duration = Duration::from_secs(3);
 
-const OTHER_AUTH_KEY: &str = "it has another auth.key than this node, so keys of clients that are made at one may be unknown at the other: copy the \
-     same file to all nodes, and let them read it (`atoll config reload`)";
+const OTHER_AUTH_KEY: &str = "the peer's auth.key differs from this node's, so access keys created on one node may not \
+     work on the other: copy the same file to all nodes and run `atoll config reload`";
 
 /// Changes of a batch: a full one has 100 by default, and one commit more than that.
 const CHANGES: [u64; 11] = powers(1, 2);

@@ -233,7 +233,7 @@ impl Catalog for NamespaceCatalog {
             StoredSetting::ConflictPolicy { conflict_policy } => {
                 known.configuration.conflict_policy =
                     namespace::policy_of(&conflict_policy).ok_or_else(|| {
-                        DecodeError::new("a namespace's configuration", "its policy is unknown")
+                        DecodeError::new("a namespace's configuration", "unknown conflict policy")
                     })?;
             }
             StoredSetting::DefaultConsistency { default_consistency } => {
@@ -264,7 +264,8 @@ fn policy_in(namespace: &Namespace, bucket: &Bucket) -> Option<Policy> {
     let text = bucket.documents.get(bucket::POLICY)?;
     let policy = Policy::of_bucket(text, namespace);
     Some(policy.unwrap_or_else(|error| {
-        tracing::error!(%namespace, %error, "the policy of a bucket cannot be read: nobody may use the bucket until it has another one");
+        tracing::error!(%namespace, %error, "failed to parse bucket policy: all access to the bucket is denied until the policy \
+             is replaced");
         Policy::closed()
     }))
 }

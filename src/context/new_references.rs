@@ -75,7 +75,11 @@ mod tests {
         let next = || queue.next().now_or_never();
         let chunk = ChunkId::of(b"x");
         queue.note(vec![chunk]);
-        assert_eq!(next(), Some(NewReferences::Unknown), "nobody had asked");
+        assert_eq!(
+            next(),
+            Some(NewReferences::Unknown),
+            "the first poll requires a full scan"
+        );
         assert_eq!(next(), None);
         queue.note(vec![chunk]);
         queue.note(vec![chunk, chunk]);

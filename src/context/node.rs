@@ -296,7 +296,7 @@ impl NodeContext {
             let catalogs = self.catalogs().into_iter();
             for catalog in catalogs.filter(|catalog| catalog.namespace() == record.namespace) {
                 if let Err(error) = read(catalog, self.store.as_ref(), record) {
-                    tracing::error!(key = %record.key, %error, "a record of the store's own cannot be read; the old one stays in force");
+                    tracing::error!(key = %record.key, %error, "failed to read system record; the previous value stays in effect");
                 }
             }
         }

@@ -94,7 +94,7 @@ struct Inner {
 impl Inner {
     fn new() -> Self {
         Self {
-            down: Some(Arc::from("it was not reached yet")),
+            down: Some(Arc::from("not connected yet")),
             dialled: None,
             dialled_count: 0,
             accepted: None,
@@ -240,7 +240,7 @@ impl NodeTable {
             replaced = inner.accepted.replace(Accepted { number, connection });
         });
         if let Some(before) = replaced {
-            let reason = "a newer connection has taken its place";
+            let reason = "replaced by a newer connection";
             before.connection.close(CloseCode::Done, reason);
         }
         number

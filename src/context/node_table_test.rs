@@ -125,9 +125,9 @@ fn a_promise_covers_what_the_heartbeat_named_and_was_not_excepted() {
     let acknowledged = table.acknowledged_by(&member()).unwrap();
     let covers = |partition, term| acknowledged.covers(PartitionId(partition), Term(term));
     assert!(covers(3, 9));
-    assert!(!covers(3, 10), "another term");
-    assert!(!covers(4, 9), "not named");
-    assert!(!covers(5, 9), "excepted");
+    assert!(!covers(3, 10), "different term");
+    assert!(!covers(4, 9), "not listed in the heartbeat");
+    assert!(!covers(5, 9), "excluded by the acknowledgement");
     let mut other_disk = member();
     other_disk.incarnation.0 += 1;
     assert!(table.acknowledged_by(&other_disk).is_none());
@@ -136,7 +136,7 @@ fn a_promise_covers_what_the_heartbeat_named_and_was_not_excepted() {
     table.dialled(&emptied, silent());
     assert!(
         table.acknowledged_by(&other_disk).is_none(),
-        "it was the one before"
+        "the acknowledgement came from the previous incarnation"
     );
 }
 
@@ -162,7 +162,7 @@ fn only_so_many_heartbeats_wait_for_their_acknowledgement() {
         table.sending(&node(), at(number), heartbeat(number, &[]));
     }
     table.acknowledge(&node(), &acknowledgement(1)).unwrap();
-    assert_eq!(acknowledged_at(&table), None, "it is too old to be of use");
+    assert_eq!(acknowledged_at(&table), None, "the oldest heartbeat was evicted");
     table.acknowledge(&node(), &acknowledgement(2)).unwrap();
     assert_eq!(acknowledged_at(&table), Some(at(2)));
 }
@@ -171,13 +171,16 @@ fn only_so_many_heartbeats_wait_for_their_acknowledgement() {
 fn a_node_is_suspected_by_its_silence_and_no_longer_when_it_is_heard() {
     let table = table();
     let phi = |now: u64| table.view(&node(), at(now)).unwrap().phi;
-    assert_eq!(phi(100_000), None, "never heard");
+    assert_eq!(phi(100_000), None, "no heartbeat received yet");
     for number in 1..=50 {
         table.heard(&node(), at(number * 100), heartbeat(number, &[(1, 1)]));
     }
     assert!(phi(5000).unwrap() < 0.5 && phi(6000).unwrap() > 8.0);
     table.forgive(1000, at(6000));
-    assert!(phi(6000).unwrap() < 0.5, "this process did not run");
+    assert!(
+        phi(6000).unwrap() < 0.5,
+        "a local pause must not count against the peer"
+    );
     table.heard(&node(), at(7000), heartbeat(51, &[]));
     let view = table.view(&node(), at(7000)).unwrap();
     assert!(view.phi.unwrap() < 0.5);
@@ -191,11 +194,11 @@ fn a_node_is_suspected_by_its_silence_and_no_longer_when_it_is_heard() {
 #[test]
 fn a_node_that_is_away_shows_why_and_an_unknown_one_nothing() {
     let table = table();
-    table.not_dialled(&node(), "it is away");
+    table.not_dialled(&node(), "unreachable");
     let view = table.view(&node(), at(0)).unwrap();
     assert_eq!(
         (view.down.as_deref(), view.incarnation),
-        (Some("it is away"), Some(Incarnation(7)))
+        (Some("unreachable"), Some(Incarnation(7)))
     );
     assert_eq!(table.view(&"n9".parse().unwrap(), at(0)), None);
     assert_eq!(table.views(at(0)), [view]);
@@ -209,9 +212,9 @@ fn a_connection_gives_way_to_a_newer_one() {
     let is_accepted = || table.view(&node(), at(0)).unwrap().is_accepted;
     let first_number = table.accepted(&introduction("n2"), Arc::<Silent>::clone(&first));
     let number = table.accepted(&introduction("n2"), Arc::<Silent>::clone(&second));
-    assert_eq!(reason(&first).unwrap(), "a newer connection has taken its place");
+    assert_eq!(reason(&first).unwrap(), "replaced by a newer connection");
     table.not_accepted(&node(), first_number);
-    assert!(is_accepted(), "the newer one is still there");
+    assert!(is_accepted(), "the newer connection is still open");
     table.not_accepted(&node(), number);
     assert!(!is_accepted() && reason(&second).is_none());
 }

@@ -110,14 +110,14 @@ pub fn overview(context: &NodeContext) -> RegionOverview {
 fn why_leaderless(silence: &Silence, partition: PartitionId, leader: Option<NodeId>) -> Option<String> {
     if silence.without_majority.contains(&partition) {
         return Some(format!(
-            "too few of its nodes are heard to agree on anything: {} not",
+            "too few reachable nodes for a quorum: cannot reach {}",
             names(&silence.suspected)
         ));
     }
     match leader {
-        None => Some("nobody is known to lead it: a leader is being elected".to_owned()),
+        None => Some("no known leader: an election is in progress".to_owned()),
         Some(leader) if silence.suspected.contains(&leader) => Some(format!(
-            "{leader}, which has led it, is not heard: another leader is being elected"
+            "previous leader {leader} is unreachable: an election is in progress"
         )),
         Some(_) => None,
     }
@@ -177,8 +177,8 @@ mod tests {
         };
         // Whoever has led it, and be it this node, cannot any more.
         assert!(why(7, Some("n1")).unwrap().contains("n2 and n3"));
-        assert!(why(1, Some("n3")).unwrap().starts_with("n3, which has led it"));
-        assert!(why(1, None).unwrap().contains("nobody is known"));
+        assert!(why(1, Some("n3")).unwrap().starts_with("previous leader n3"));
+        assert!(why(1, None).unwrap().contains("no known leader"));
         assert_eq!(why(1, Some("n1")), None);
     }
 }

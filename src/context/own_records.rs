@@ -29,7 +29,7 @@ pub(super) fn read(catalog: &dyn Catalog, store: &dyn Store, record: &RecordId) 
     if let Some(Row::Register(row)) = (StoredRows { store, partition }).row(&record.clone().row())?
         && let Err(error) = catalog.take(record, &row)
     {
-        tracing::error!(key = %record.key, %error, "a record of the store's own says nothing that is known; the old one stays in force");
+        tracing::error!(key = %record.key, %error, "failed to decode system record; the previous value stays in effect");
     }
     Ok(())
 }

@@ -65,7 +65,7 @@ impl PeerRegion {
     pub fn new(region: RegionId, nodes: Vec<DialTarget>, settings: LinkSettings, now: Tick) -> Self {
         assert!(
             nodes.iter().all(|node| node.region == region),
-            "a node of another region than {region}"
+            "all nodes must belong to region {region}"
         );
         let shared = Arc::new(RegionLink::default());
         shared.is_paused.store(settings.is_paused, Ordering::Release);

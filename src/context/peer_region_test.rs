@@ -127,7 +127,10 @@ fn a_region_is_heard_while_one_of_its_nodes_is() {
         hear(&region, 0, at(second * 200), &nothing);
     }
     let last = 19 * 200;
-    assert!(region.is_heard(at(last), SILENCE_MS), "one was never heard");
+    assert!(
+        region.is_heard(at(last), SILENCE_MS),
+        "one reachable node is enough"
+    );
     assert!(look(&region, at(last)).phi.unwrap() < 1.0);
     for second in 20..40 {
         hear(&region, 1, at(second * 200), &nothing);
@@ -137,7 +140,7 @@ fn a_region_is_heard_while_one_of_its_nodes_is() {
     assert!(region.is_heard(at(last), SILENCE_MS));
     assert!(
         look(&region, at(last)).phi.unwrap() < 1.0,
-        "the other one's silence does not count"
+        "the unreachable node is ignored"
     );
     assert!(!region.is_heard(at(last + SILENCE_MS + 1), SILENCE_MS));
     assert!(look(&region, at(last + 10_000)).phi.unwrap() > 8.0);
@@ -177,7 +180,7 @@ fn watermarks_are_what_any_node_has_applied() {
     let partitions = table();
     partitions.update(P, |view| view.vector = vector(&[dot("us", 9), dot("ap", 9)]));
     let shown = region.view("us".parse().unwrap(), &partitions, at(0), SILENCE_MS);
-    assert_eq!(shown.backlog_changes, 6, "of this region's own changes");
+    assert_eq!(shown.backlog_changes, 6, "only local changes count");
 }
 
 #[test]
@@ -186,20 +189,24 @@ fn what_a_region_has_made_its_leader_says_of_its_present_name_while_it_is_heard(
     let own = dot("eu", 7);
     let made = |now| region.made_by(&own.replica, P, at(now), SILENCE_MS);
     hear(&region, 1, at(0), &VersionVector::new());
-    assert_eq!(made(0), None, "nobody leads it");
+    assert_eq!(made(0), None, "the partition has no leader");
     let [other, leader] = region.links() else {
-        panic!("two links")
+        panic!("expected two links")
     };
     leader.set_leads(Arc::new(Leads::These([(P, Term(3))].into())));
-    assert_eq!(made(0), None, "its name is not sure");
+    assert_eq!(made(0), None, "the replica ID is unconfirmed");
     leader.set_name(Some(Incarnation::FIRST));
     assert_eq!(made(0), Some(0));
     // The leader's own disk is slower.
     other.set_watermark(P, &vector(&[own]));
     assert_eq!(made(SILENCE_MS), Some(7));
-    assert_eq!(made(SILENCE_MS + 1), None, "it is silent");
+    assert_eq!(made(SILENCE_MS + 1), None, "the leader is unreachable");
     leader.set_name(Some(Incarnation(2)));
-    assert_eq!(made(0), None, "it may have lost some of those before");
+    assert_eq!(
+        made(0),
+        None,
+        "changes from an earlier incarnation may have been lost"
+    );
 }
 
 #[test]
@@ -217,7 +224,7 @@ fn majorities_are_of_regions_and_not_of_nodes() {
     assert_eq!(
         count_with(&peers, P, &own),
         1,
-        "two nodes hold the copy of one region"
+        "two nodes in the same region count once"
     );
     peers[1].links()[2].set_watermark(P, &vector(&[dot("us", 3)]));
     assert_eq!(count_with(&peers, P, &own), 1);
@@ -259,7 +266,7 @@ fn one_link_that_is_up_makes_the_region_up_and_one_that_is_worse_is_shown() {
     assert_eq!(shown(0), LinkState::Down);
     let second = &region.links()[1];
     second.set_outbound(Some(connection(second, 1)));
-    assert_eq!(shown(0), LinkState::Down, "in one direction only");
+    assert_eq!(shown(0), LinkState::Down, "connected in one direction only");
     make_up(second, 1);
     assert_eq!(shown(0), LinkState::Up);
     region.links()[0].set_needs_resync(true);
@@ -323,16 +330,20 @@ fn requests_go_to_a_node_that_is_heard_on_a_link_that_is_up() {
     };
     assert_eq!(answers(0), None);
     let [first, second] = region.links() else {
-        panic!("two links")
+        panic!("expected two links")
     };
     second.set_outbound(Some(connection(second, 1)));
-    assert_eq!(answers(0).as_deref(), Some("eu-2"), "better than none");
+    assert_eq!(
+        answers(0).as_deref(),
+        Some("eu-2"),
+        "falls back to an outbound-only link"
+    );
     make_up(first, 1);
     assert_eq!(answers(0).as_deref(), Some("eu-1"), "up in both directions");
     make_up(second, 1);
-    assert_eq!(answers(0).as_deref(), Some("eu-1"), "of equals the first");
+    assert_eq!(answers(0).as_deref(), Some("eu-1"), "ties go to the first node");
     hear(&region, 1, at(100), &VersionVector::new());
-    assert_eq!(answers(100).as_deref(), Some("eu-2"), "the other one is silent");
+    assert_eq!(answers(100).as_deref(), Some("eu-2"), "eu-1 is unreachable");
     second.set_outbound(None);
     assert_eq!(answers(100).as_deref(), Some("eu-1"));
 }
@@ -358,10 +369,10 @@ fn errors_have_the_names_of_their_nodes_unless_all_say_the_same() {
     assert_eq!(shown(), None);
     region.links()[1].note_error("gone".to_owned(), false);
     assert_eq!(shown().as_deref(), Some("eu-2: gone"));
-    region.links()[0].note_error("refused".to_owned(), false);
-    assert_eq!(shown().as_deref(), Some("eu-1: refused; eu-2: gone"));
-    region.note_error("a stranger");
-    assert_eq!(shown().as_deref(), Some("a stranger"));
+    region.links()[0].note_error("rejected".to_owned(), false);
+    assert_eq!(shown().as_deref(), Some("eu-1: rejected; eu-2: gone"));
+    region.note_error("unknown peer");
+    assert_eq!(shown().as_deref(), Some("unknown peer"));
 }
 
 #[test]
@@ -372,9 +383,13 @@ fn a_region_has_one_voice_about_the_time() {
     for (link, offset_ms) in region.links().iter().zip([900, 20, 10]) {
         link.heard_time(WallTime::from_millis(5000 + offset_ms), at(5000));
     }
-    assert_eq!(offset(0), Some(20), "silent, and not forgotten");
+    assert_eq!(
+        offset(0),
+        Some(20),
+        "uses the last known offsets if no node is reachable"
+    );
     hear(&region, 0, at(5000), &VersionVector::new());
-    assert_eq!(offset(5000), Some(900), "the others may be gone for good");
+    assert_eq!(offset(5000), Some(900), "unreachable nodes may never return");
 }
 
 #[test]

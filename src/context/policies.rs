@@ -98,7 +98,7 @@ impl NodeContext {
             Principal::Stranger => self.access.strangers().map(Grant::of),
             Principal::Key(id) if self.access.is_revoked(id) => {
                 return Err(RegionError::NotAllowed(format!(
-                    "the key {id} was revoked: use another one"
+                    "access key {id} was revoked: use another key"
                 )));
             }
             Principal::Key(id) => match self.access.grant_of(id) {
@@ -117,10 +117,11 @@ impl NodeContext {
         let role = permission.role().name();
         Err(match principal {
             Principal::Key(id) => RegionError::NotAllowed(format!(
-                "the key {id} does not allow {permission} here, which takes the role {role}, and a policy that says so where the key has one"
+                "access key {id} does not allow {permission} on this resource: it requires the \
+                 role {role} and, if the key has a policy, a statement that allows it"
             )),
             _ => RegionError::KeyNeeded(format!(
-                "this takes the role {role}, which nobody has here without a key"
+                "this request requires the role {role}, which anonymous clients do not have"
             )),
         })
     }

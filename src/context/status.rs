@@ -67,7 +67,7 @@ pub(crate) fn health(context: &NodeContext) -> HealthView {
     if is_stopping {
         reasons.push("this node is shutting down".to_owned());
     } else if is_leaving {
-        reasons.push("this node is about to shut down: send it no more requests".to_owned());
+        reasons.push("this node is about to shut down: stop sending requests to it".to_owned());
     }
     let expelled = context.groups.expelled();
     let is_in_use = !is_leaving && !is_stopping && expelled.is_none();

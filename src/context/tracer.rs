@@ -184,7 +184,7 @@ impl Tracer {
             context: call,
             parent: Some(write.request.span),
             kind: SpanKind::Client,
-            name: "ask the leader of the partition".to_owned(),
+            name: "forward to the partition leader".to_owned(),
             begun: write.asked,
             ended: self.clock.now(),
             is_failed: false,

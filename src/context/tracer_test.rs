@@ -65,7 +65,7 @@ fn as_many_new_traces_begin_as_are_wanted() {
     };
     let (mut silent, _) = tracer(0);
     silent.options = options;
-    assert_eq!(silent.begin(None), None, "nobody would get it");
+    assert_eq!(silent.begin(None), None, "no sink is configured");
 }
 
 #[test]

@@ -212,7 +212,7 @@ impl LocalRegion {
                     self.write_access_key(id, &key, &row).await
                 };
                 if let Err(error) = restoring.await {
-                    tracing::warn!(key = %id, %error, "a key that somebody has changed without auth.key is not written again yet; trying again");
+                    tracing::warn!(key = %id, %error, "failed to restore an access key that was modified without auth.key; retrying");
                 }
             }
         }
@@ -221,8 +221,9 @@ impl LocalRegion {
     fn auth_key(&self) -> Result<&AuthKey, RegionError> {
         self.context().access.rules.auth_key.as_deref().ok_or_else(|| {
             RegionError::Conflict(
-                "this cluster has no secret yet, which keys rest on: make one with `atoll key init --dir DIR`, where DIR is the folder of the \
-                 node's certificates, copy auth.key from there to all nodes of all regions, and start them again"
+                "this cluster has no auth.key, which access keys require: run `atoll key init \
+                 --dir DIR`, where DIR is the node's certificate directory, copy the resulting \
+                 auth.key to all nodes in all regions, and restart them"
                     .to_owned(),
             )
         })
@@ -245,13 +246,13 @@ impl LocalRegion {
             Err(_) if admin.tenant.is_some() => None,
             Err(error) => {
                 return Err(RegionError::Conflict(format!(
-                    "the record of key {id} cannot be read, and nothing was done: {error}"
+                    "failed to read the record of access key {id}, so nothing was changed: {error}"
                 )));
             }
         };
         let key = key.ok_or_else(|| {
             RegionError::NotFound(format!(
-                "there is no key {id}: `atoll key list` shows those that there are"
+                "access key {id} does not exist: run `atoll key list` to see the existing keys"
             ))
         })?;
         Ok((key, row))
@@ -265,7 +266,7 @@ impl LocalRegion {
     ) -> Result<(AccessKey, RegisterRow), RegionError> {
         let (key, row) = self.stored_access_key(admin, id).await?;
         if key.is_revoked {
-            let detail = format!("the key {id} was revoked, and stays so: make another one");
+            let detail = format!("access key {id} was revoked permanently: create a new key");
             return Err(RegionError::Conflict(detail));
         }
         Ok((key, row))
@@ -309,7 +310,7 @@ impl LocalRegion {
         match written.outcome.map_err(|refused| refused.refusal) {
             Ok(_) => Ok(()),
             Err(WriteRefusal::PreconditionFailed { .. }) => Err(RegionError::Conflict(format!(
-                "the key {name} was changed by somebody else at the same time: nothing was done; try again"
+                "key {name} was modified concurrently: nothing was changed; try again"
             ))),
             Err(refusal) => Err(RegionError::Internal(refusal.to_string())),
         }
@@ -332,7 +333,8 @@ fn check_count(admin: &Grant, governed: usize, living: usize) -> Result<(), Regi
     // `>=`, here and below: this one would be one more.
     if is_of_tenant && governed >= limits::TENANT_KEYS_MAX {
         return Err(RegionError::Conflict(format!(
-            "{} keys were made, as many as you may make, with those that were revoked: ask an admin of the cluster for more",
+            "your tenant has reached its limit of {} access keys, including revoked ones: \
+             contact a cluster admin to create more",
             limits::TENANT_KEYS_MAX
         )));
     }
@@ -343,7 +345,7 @@ fn check_count(admin: &Grant, governed: usize, living: usize) -> Result<(), Regi
     };
     if living >= most {
         return Err(RegionError::Conflict(format!(
-            "there are {living} keys, as many as may be: revoke some first"
+            "the limit on access keys has been reached ({living} active): revoke some keys first"
         )));
     }
     Ok(())

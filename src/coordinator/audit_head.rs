@@ -68,7 +68,7 @@ impl LocalRegion {
             match telling {
                 Ok(()) => told = head,
                 Err(error) => {
-                    tracing::warn!(%error, "other nodes cannot be told how the audit log of this one ends; trying again in a minute");
+                    tracing::warn!(%error, "failed to publish the audit log head to other nodes; retrying in one minute");
                 }
             }
         }
@@ -95,7 +95,8 @@ impl LocalRegion {
             if let Some(sequence) = lacking {
                 tracing::error!(
                     sequence,
-                    "the audit log has lost lines that other nodes know of: its disk was replaced or set back, or somebody has cut them off"
+                    "the audit log is missing lines that were published to other nodes: the disk \
+                     was replaced or rolled back, or the log was truncated"
                 );
                 log.note_lost(context.clock.now(), sequence).await;
             }

@@ -57,7 +57,8 @@ impl LocalRegion {
     ) -> Result<(), RegionError> {
         match (&current.bucket, &wanted.bucket) {
             (_, Some(_)) if wanted.home_region.is_none() => Err(RegionError::Invalid(
-                "a bucket needs a home_region to decide about conditional writes; name one of regions.toml"
+                "a bucket needs a home_region to evaluate conditional writes; specify a region \
+                 from regions.toml"
                     .to_owned(),
             )),
             (Some(_), None) => {
@@ -80,7 +81,7 @@ impl LocalRegion {
         let looked = match self.confirm_settings(deadline, admission).await {
             Ok(()) => self.check_empty(namespace, deadline, admission).await,
             Err(regions) => Err(RegionError::unavailable(format!(
-                "{regions} did not confirm the deletion in time, so the bucket stays: try again"
+                "{regions} did not confirm the deletion in time, so the bucket was not deleted: try again"
             ))),
         };
         if looked.is_err() {

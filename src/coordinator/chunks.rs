@@ -78,7 +78,8 @@ async fn stored_by_majority(
             return Ok(chunk);
         }
     }
-    let nobody = || RegionError::unavailable("too few nodes of this region have stored the bytes: try again");
+    let nobody =
+        || RegionError::unavailable("too few nodes in this region stored the object data: try again");
     Err(failed.unwrap_or_else(nobody))
 }
 
@@ -130,7 +131,7 @@ impl LocalRegion {
             (ChunkSource::Link(connection), _) => Ok(Arc::clone(connection)),
             (ChunkSource::Node(node), Some(groups)) => groups.connection(*node).map_err(no_answer),
             (ChunkSource::Node(node), None) => Err(RegionError::unavailable(format!(
-                "{node} is no node of this region"
+                "{node} is not a node of this region"
             ))),
         }
     }
@@ -168,7 +169,7 @@ impl LocalRegion {
             verified.filter(|_| is_answer)
         };
         let checked = self.parts.context.blocking.run(check).await;
-        let wrong = || RegionError::unavailable("another node has given other chunks than it was asked for");
+        let wrong = || RegionError::unavailable("another node returned chunks that do not match the request");
         checked.ok().flatten().ok_or_else(wrong)
     }
 
@@ -355,7 +356,7 @@ impl LocalRegion {
         match context.chunks.stored().get(id).await {
             Ok(chunk) => chunk,
             Err(error) => {
-                tracing::error!(region = %context.identity.region, %error, "a chunk of an object cannot be read; others are asked for it");
+                tracing::error!(region = %context.identity.region, %error, "failed to read object chunk; falling back to other nodes");
                 if matches!(error, ChunkError::Damaged { .. }) {
                     context.missing_chunks().damaged += 1;
                     context.new_references.note(vec![id]);
@@ -374,7 +375,11 @@ impl LocalRegion {
             ChunkRequest::Has(ids) => encode_answer(&self.has_chunks(&ids).await),
             ChunkRequest::InUse(ids) => encode_answer(&self.in_use_here(ids).await),
             ChunkRequest::Put(..) if from.region != self.region() => {
-                let reason = format!("{} stores chunks of objects: nothing was done", from.region);
+                let reason = format!(
+                    "region {} is not allowed to store object chunks in another region: nothing \
+                     was changed",
+                    from.region
+                );
                 let breaches = &self.parts.context.breaches;
                 breaches.note(Breach::Administration, from, &reason);
                 encode_answer(&Err::<(), _>(RegionError::Invalid(reason)))

@@ -63,7 +63,7 @@ impl<'a> Guard<'a> {
             if let Some(filled) = execution.wait_until_filled().await? {
                 return elsewhere(Way::new(
                     other.unwrap_or(filled),
-                    "a region that has what this one is still getting",
+                    "the fallback region during this region's resync",
                 ));
             }
             if let Some(way) = region.decided_elsewhere(request) {
@@ -83,8 +83,8 @@ impl<'a> Guard<'a> {
                     }
                 }
             } else if let Some(other) = other {
-                let way = Way::new(other, "which has the records of the upload");
-                return authority(way.or("try again, or begin the upload anew in another region"));
+                let way = Way::new(other, "which owns the multipart upload");
+                return authority(way.or("try again, or restart the upload in another region"));
             }
             let Some(held) = region.holding(scope) else {
                 if region.unfilled(scope).is_some() {
@@ -105,7 +105,7 @@ impl<'a> Guard<'a> {
                 Ok(None) if !request.is_write() => return Ok(Entered::Here(guard)),
                 Ok(None) => return guard.at_leader(),
                 Ok(Some(region)) => {
-                    return elsewhere(Way::new(region, "a region that has what the session has seen"));
+                    return elsewhere(Way::new(region, "a region that has the session's changes"));
                 }
                 Err(_) if guard.has_lost_copy()? => sleep(POLL).await,
                 Err(error) => return Err(error),
@@ -164,7 +164,7 @@ impl<'a> Guard<'a> {
         if execution.level != Some(Consistency::Eventual) && !region.context().groups.is_alone() {
             let catching_up = Box::pin(region.catch_up_for_client(scope, Some(execution.admission)));
             let caught_up = timeout_at(deadline, catching_up).await;
-            let late = |_| execution.late("this node did not get what others of its region have");
+            let late = |_| execution.late("this node did not catch up with the rest of its region");
             caught_up.map_err(late)??;
         }
         if execution.level == Some(Consistency::GlobalQuorum) {
@@ -192,7 +192,7 @@ impl<'a> Guard<'a> {
         // The request occupies a stream to each node of the other regions.
         let _permit = Box::pin(execution.acquire(Queue::ForwardedRequests, 1)).await?;
         let catching_up = Box::pin(execution.region.catch_up_with_majority(execution.scope));
-        let why = "a majority of regions did not tell what they have, or it did not arrive here";
+        let why = "this region did not catch up with a majority of regions";
         let caught_up = timeout_at(execution.deadline, catching_up).await;
         caught_up.map_err(|_| execution.late(why))
     }
@@ -215,7 +215,7 @@ impl<'a> Guard<'a> {
                 // Nobody waits for a copy that goes. A read is looked at again afterwards, a write would be made without what it follows.
                 if request.is_write() && region.holding(scope) != Some(self.held) {
                     return Err(RegionError::unavailable(
-                        "this node has given up its copy while it waited for what the session has seen: try again",
+                        "this node dropped its replica while waiting for the session's changes: try again",
                     ));
                 }
                 return Ok(None);
@@ -233,7 +233,7 @@ impl<'a> Guard<'a> {
         };
         let names: Vec<String> = missing.iter().map(ToString::to_string).collect();
         Err(execution.late(&format!(
-            "the session has seen changes of {} that are not known to be here",
+            "the session's changes from {} were not confirmed on this node",
             names.join(", ")
         )))
     }
@@ -253,12 +253,13 @@ impl<'a> Guard<'a> {
             }
             let remaining = execution.remaining();
             if remaining.is_zero() {
-                let known = staleness
-                    .map_or("not known since this node was started".to_owned(), |staleness| {
-                        format!("up to {} ms", staleness.as_millis())
-                    });
+                let known = staleness.map_or("unknown since this node started".to_owned(), |staleness| {
+                    format!("up to {} ms", staleness.as_millis())
+                });
                 return Err(RegionError::unavailable(format!(
-                    "what this region has can be older than the {} ms of {whose}: its age is {known}; ask another region, or allow more with Atoll-Max-Staleness-Ms",
+                    "data in this region may be staler than the {} ms allowed by {whose}: \
+                     staleness is {known}; try another region, or allow more with \
+                     Atoll-Max-Staleness-Ms",
                     bound.as_millis()
                 )));
             }
@@ -279,7 +280,7 @@ impl<'a> Guard<'a> {
         match self.execution.level {
             Some(Consistency::Eventual | Consistency::LocalQuorum) => {
                 let allowance = self.execution.region.staleness_allowance();
-                allowance.map(|bound| (bound, "max_staleness_ms, which this region allows"))
+                allowance.map(|bound| (bound, "this region's max_staleness_ms"))
             }
             _ => None,
         }
@@ -298,9 +299,8 @@ impl<'a> Guard<'a> {
             return Err(RegionError::NotHeld(Box::new(region.not_held(scope))));
         }
         if execution.remaining().is_zero() {
-            return Err(
-                execution.late("this node has given up its copy meanwhile, and nobody else was asked")
-            );
+            return Err(execution
+                .late("this node dropped its replica during the read and could not retry on another node"));
         }
         Ok(true)
     }
@@ -338,7 +338,8 @@ impl<'a> Guard<'a> {
                 if timeout_at(execution.deadline, replicating).await.is_err() {
                     return Err(RegionError::TimedOut {
                         reason: format!(
-                            "the write is durable in this region and goes to all others, but a majority has not confirmed it within {} ms",
+                            "the write is durable in this region and will be replicated to all \
+                             others, but a majority has not confirmed it within {} ms",
                             request.timeout.as_millis()
                         ),
                         committed: Committed::Here {
@@ -351,12 +352,12 @@ impl<'a> Guard<'a> {
         } else if let Some(home @ AtHome::By(_)) = &self.home {
             let confirming = Box::pin(region.is_still_home(&request.namespace, home));
             let confirmed = timeout_at(execution.deadline, confirming).await;
-            let late = |_| execution.late("this region could not make sure that it is still the home");
+            let late = |_| execution.late("this region could not confirm that it is still the home region");
             if !confirmed.map_err(late)?? {
                 if !execution.remaining().is_zero() {
                     return Ok(None);
                 }
-                let detail = "the home region of the namespace has moved while it was read";
+                let detail = "the home region of the namespace moved during the read";
                 return Err(RegionError::NotHome(detail.to_owned()));
             }
         }
@@ -390,7 +391,8 @@ impl Execution<'_> {
             if remaining.is_zero() || (self.request.origin.region.is_some() && elsewhere.is_some()) {
                 let region = self.region.region();
                 return Err(RegionError::unavailable(format!(
-                    "{region} cannot answer yet, nothing was done: {reason}; ask another region"
+                    "{region} cannot serve requests yet and nothing was changed: {reason}; try \
+                     another region"
                 )));
             }
             if elsewhere.is_some() {
@@ -442,7 +444,7 @@ impl Execution<'_> {
                     is_news = false;
                     let catching_up = region.catch_up_with_configuration(&request.namespace);
                     let caught_up = timeout_at(self.deadline, catching_up).await;
-                    let late = |_| self.late("this node did not get how the namespace is configured");
+                    let late = |_| self.late("this node did not receive the namespace configuration");
                     caught_up.map_err(late)??;
                 }
                 NotHome::None => return Err(RegionError::Invalid(error.to_string())),

@@ -59,7 +59,7 @@ impl Way {
         Self {
             region,
             why: why.into(),
-            way_out: "try again, or ask another region",
+            way_out: "try again, or use another region",
         }
     }
 
@@ -71,7 +71,7 @@ impl Way {
     fn unreachable(&self) -> RegionError {
         let Self { region, why, way_out } = self;
         RegionError::unavailable(format!(
-            "{region}, {why}, cannot be reached from here: nothing was done; {way_out}"
+            "{region}, {why}, cannot be reached from here: nothing was changed; {way_out}"
         ))
     }
 
@@ -90,12 +90,12 @@ impl Way {
         let is_change = matches!(request, PeerRequest::Execute(request) if !request.is_read());
         let outcome_unknown = is_change && error.may_have_run;
         let outcome = if outcome_unknown {
-            "the write may have been made there; read to find out"
+            "the write may have been applied there; read the data to check"
         } else {
-            "try again, or ask another region"
+            "try again, or use another region"
         };
         let Self { region, why, .. } = self;
-        let reason = format!("{region}, {why}, has not answered ({error}): {outcome}");
+        let reason = format!("{region}, {why}, did not respond ({error}): {outcome}");
         Err(unanswered(reason, error.is_late, outcome_unknown))
     }
 }
@@ -190,7 +190,8 @@ impl Execution<'_> {
             {
                 return Err(RegionError::Unavailable {
                     reason: format!(
-                        "{} has answered something else than was asked: read to find out what it has written",
+                        "{} returned a response that does not match the request: read the data \
+                         to check whether the write was applied",
                         response.region
                     ),
                     outcome_unknown: true,
@@ -287,8 +288,8 @@ impl Execution<'_> {
         match self.region.pass_barrier(local, self.admission).await {
             Err(error) if is_required => Err(RegionError::TimedOut {
                 reason: format!(
-                    "{} made the write, but the write has not reached this region yet ({error}): \
-                     read to find out when it has",
+                    "{} applied the write, but the write has not reached this region yet \
+                     ({error}): read the object to check whether it has arrived",
                     response.region
                 ),
                 committed: Committed::Here {
@@ -416,7 +417,8 @@ impl Execution<'_> {
             }
             if self.remaining().is_zero() {
                 return Err(self.late(&format!(
-                    "partition {partition}, which this node does not hold or lead, was not answered for by those that do"
+                    "this node does not hold or lead partition {partition}, and no node that \
+                     does responded"
                 )));
             }
             sleep(POLL.min(self.remaining())).await;
@@ -454,12 +456,13 @@ fn answer_in(
         Ok(response) => Ok(Some(response)),
         Err(error) if is_write && error.may_have_run => {
             let reason = format!(
-                "{node}, which leads the partition, has not answered ({error}): the write may have been made there; read to find out"
+                "partition leader {node} did not respond ({error}): the write may have been \
+                 applied there; read the data to check"
             );
             Err(unanswered(reason, error.is_late, true))
         }
         Err(error) => {
-            tracing::debug!(%node, %error, "a node that was asked for a partition has not answered");
+            tracing::debug!(%node, %error, "node did not respond to a forwarded request");
             Ok(None)
         }
     }
@@ -574,9 +577,9 @@ mod tests {
         let answer_in = |told, is_write| answer_in(told, "n2".parse().unwrap(), is_write);
         let not_held = || refused(RegionError::NotHeld(Box::default()));
         let not_leader = || refused(RegionError::NotLeader { leader: None });
-        let lost = || Err(CallError::new("it was lost".to_owned(), true));
+        let lost = || Err(CallError::new("connection lost".to_owned(), true));
         for (told, is_write) in [
-            (Err(CallError::new("it is not there".to_owned(), false)), true),
+            (Err(CallError::new("not connected".to_owned(), false)), true),
             (not_leader(), true),
             (not_held(), true),
             (not_held(), false),
@@ -585,7 +588,10 @@ mod tests {
             assert!(answer_in(told, is_write).unwrap().is_none());
         }
         let error = answer_in(lost(), true).unwrap_err();
-        assert!(error.to_string().contains("may have been made there"), "{error}");
+        assert!(
+            error.to_string().contains("may have been applied there"),
+            "{error}"
+        );
         assert!(matches!(
             error,
             RegionError::Unavailable {
@@ -594,7 +600,7 @@ mod tests {
             }
         ));
         // What it has decided is for the client.
-        let full = refused(RegionError::Overloaded("it is full".to_owned()));
+        let full = refused(RegionError::Overloaded("queue is full".to_owned()));
         assert!(answer_in(full, true).unwrap().is_some());
     }
 }

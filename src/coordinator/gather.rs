@@ -54,7 +54,7 @@ impl Execution<'_> {
                         result => return Ok(Response { result, ..response }),
                     },
                     Err(error) => {
-                        tracing::debug!(%node, %error, "a node that was asked for some partitions has not answered");
+                        tracing::debug!(%node, %error, "node did not respond to a scatter-gather query");
                         part
                     }
                 };
@@ -122,7 +122,8 @@ impl Execution<'_> {
         };
         let Some(answer) = join(whole.answer, more.answer, limit) else {
             return Err(RegionError::unavailable(
-                "another node of this region has answered something else than was asked: try again",
+                "another node in this region returned a response that does not match the \
+                 request: try again",
             ));
         };
         whole.session.merge(&more.session);

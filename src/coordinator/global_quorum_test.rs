@@ -66,7 +66,10 @@ async fn a_region_has_answered_when_every_leader_has_and_one_that_hangs_does_not
     assert!(!asking.is_finished());
     answer(&mut streams[2], leads(&[(Q, 1)]), 3).await;
     assert_eq!(asking.await.unwrap(), answers(6, 3));
-    assert!(streams[0].try_recv().is_ok(), "it was asked and never answered");
+    assert!(
+        streams[0].try_recv().is_ok(),
+        "the unresponsive node was queried too"
+    );
 }
 
 #[tokio::test(start_paused = true)]

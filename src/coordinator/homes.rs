@@ -81,7 +81,8 @@ impl LocalRegion {
         }
         Err(RegionError::TimedOut {
             reason: format!(
-                "{region} has changed the configuration of the namespace, and this region has not heard of it within {} ms: it will, when it can be reached",
+                "{region} changed the namespace configuration, but the change did not reach this \
+                 region within {} ms: it will be replicated once the regions can communicate",
                 request.timeout.as_millis()
             ),
             committed: Committed::Here {
@@ -169,7 +170,8 @@ impl LocalRegion {
             from if is_forced => {
                 tracing::warn!(
                     %own, %namespace, ?from, to = ?wanted.home_region,
-                    "home region moved by force: what the old one has acknowledged and not shipped is not waited for"
+                    "home region moved by force: not waiting for writes that the old home \
+                     acknowledged but has not shipped"
                 );
                 None
             }
@@ -244,18 +246,23 @@ impl LocalRegion {
         };
         if namespace.is_whole_tenant() && *wanted != of_tenant() {
             return Err(RegionError::Invalid(
-                "a tenant has quotas, a rate and no other settings: configure its namespaces one by one"
+                "a tenant supports only quotas and a rate limit: configure other settings on \
+                 each of its namespaces"
                     .to_owned(),
             ));
         }
         if !namespace.is_whole_tenant() && wanted.limit.is_some() {
             return Err(RegionError::Invalid(
-                "a namespace has no rate: limit its tenant, or single keys (`atoll key limit`)".to_owned(),
+                "a namespace cannot have a rate limit: limit its tenant or individual keys \
+                 (`atoll key limit`)"
+                    .to_owned(),
             ));
         }
         if admission.is_of_tenant() && !context.namespaces.has_room(namespace, wanted) {
             return Err(RegionError::Conflict(
-                "the tenant has configured as many namespaces as it may, or buckets with as long documents: use those that there are, remove documents, or ask an admin of the cluster to configure it"
+                "the tenant has reached its size limit for namespace and bucket settings: reuse \
+                 existing namespaces, remove bucket configuration documents, or have a cluster \
+                 admin make this change"
                     .to_owned(),
             ));
         }
@@ -263,13 +270,15 @@ impl LocalRegion {
             let is_known = *home == context.identity.region || context.peer(home).is_some();
             if !is_known {
                 return Err(RegionError::Invalid(format!(
-                    "home_region {home:?} is not a region of this cluster; use one of regions.toml, or null"
+                    "home_region {home:?} is not a region of this cluster; use a region from \
+                     regions.toml, or null"
                 )));
             }
         }
         if wanted.writes_at_home && wanted.home_region.is_none() {
             return Err(RegionError::Invalid(
-                "mode \"home_writes\" needs a home_region, which makes the writes; name one of regions.toml, or set mode to null"
+                "mode \"home_writes\" needs a home_region to execute the writes; specify a \
+                 region from regions.toml, or set mode to null"
                     .to_owned(),
             ));
         }
@@ -325,7 +334,7 @@ impl LocalRegion {
         match written.outcome.map_err(|refused| refused.refusal) {
             Ok(_) => Ok(()),
             Err(WriteRefusal::PreconditionFailed { .. }) => Err(RegionError::Conflict(
-                "the configuration of the namespace was changed by somebody else at the same time: nothing was done; try again"
+                "the namespace configuration was modified concurrently: nothing was changed; try again"
                     .to_owned(),
             )),
             // Neither counters nor siblings are among them.
@@ -456,9 +465,12 @@ impl LocalRegion {
                 let error = match finishing.await {
                     Ok(Ok(())) => continue,
                     Ok(Err(error)) => error.to_string(),
-                    Err(_) => format!("not all has ended within {} s", TEND_TIMEOUT.as_secs()),
+                    Err(_) => format!(
+                        "in-flight operations did not drain within {} s",
+                        TEND_TIMEOUT.as_secs()
+                    ),
                 };
-                tracing::warn!(%namespace, %error, "the hand-over of a home region is not finished; trying again");
+                tracing::warn!(%namespace, %error, "home region handover is not finished; retrying");
             }
         }
     }
@@ -514,13 +526,14 @@ fn settings_to_write(
 
 fn not_ours(region: RegionId, decider: Decider) -> RegionError {
     RegionError::unavailable(format!(
-        "the configuration of the namespace is for {region}, {decider}, to change: ask there; {WAY_OUT}"
+        "the namespace configuration can only be changed by {region}, {decider}: send the \
+         request there; {WAY_OUT}"
     ))
 }
 
 fn unfinished(last: RegionId) -> RegionError {
     RegionError::unavailable(format!(
-        "{last}, the last home region of the namespace, has not finished what it has begun: {WAY_OUT}"
+        "{last}, the previous home region of the namespace, has not finished its handover: {WAY_OUT}"
     ))
 }
 
@@ -528,7 +541,9 @@ fn unfinished(last: RegionId) -> RegionError {
 fn begun(reason: &RegionError) -> RegionError {
     RegionError::Unavailable {
         reason: format!(
-            "the namespace has no home now: the hand-over has begun and goes on by itself as soon as everything that this region has begun is written or given up; {reason}"
+            "the namespace currently has no home region: the handover has started and continues \
+             automatically once this region's in-flight writes have completed or been aborted; \
+             {reason}"
         ),
         outcome_unknown: true,
     }

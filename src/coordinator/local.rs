@@ -81,10 +81,12 @@ impl LocalRegion {
     /// Does what nobody asks for: finishes what a crash has interrupted, and keeps up with the other nodes; for ever.
     pub async fn tend(self: Arc<Self>) {
         tokio::join!(
-            keep_going("finishing moves of homes", || Box::pin(self.tend_homes())),
-            keep_going("looking after keys", || Box::pin(self.tend_access_keys())),
-            keep_going("asking what namespaces take", || Box::pin(self.tend_usage())),
-            keep_going("telling of the audit log", || Box::pin(self.tend_audit_head()))
+            keep_going("finishing home region handovers", || Box::pin(self.tend_homes())),
+            keep_going("repairing access keys", || Box::pin(self.tend_access_keys())),
+            keep_going("refreshing namespace usage", || Box::pin(self.tend_usage())),
+            keep_going("publishing the audit log head", || Box::pin(
+                self.tend_audit_head()
+            ))
         );
     }
 
@@ -169,7 +171,7 @@ impl LocalRegion {
         });
         reading
             .await
-            .unwrap_or_else(|error| Err(RegionError::Internal(format!("reading: {error}"))))
+            .unwrap_or_else(|error| Err(RegionError::Internal(format!("scan failed: {error}"))))
     }
 
     /// A namespace's configuration; defaults if it has none.
@@ -196,7 +198,7 @@ impl LocalRegion {
                 .peer(&trusted)
                 .is_some_and(|peer| peer.links().iter().any(|link| link.outbound().is_some()));
             if !is_up {
-                let reason = format!("the link to {trusted} is down, so its rows cannot be taken");
+                let reason = format!("the link to {trusted} is down, so its rows cannot be fetched");
                 return Err(RegionError::unavailable(reason));
             }
         }
@@ -232,10 +234,7 @@ impl LocalRegion {
 }
 
 /// Reads what a node holds, of these partitions. Listings leave out what has expired.
-#[expect(
-    clippy::too_many_lines,
-    reason = "an arm for each kind of question, each short"
-)]
+#[expect(clippy::too_many_lines, reason = "one short match arm per query type")]
 pub(super) fn read(
     context: &NodeContext,
     query: &Query,

@@ -86,8 +86,7 @@ impl LocalRegion {
         let reason = progress.describe(context.clock.tick());
         Some(Unfilled {
             elsewhere: progress.source.filter(|_| progress.is_new),
-            reason: reason
-                .unwrap_or_else(|| "rows of another region are on their way into their place".to_owned()),
+            reason: reason.unwrap_or_else(|| "rows from another region are being installed".to_owned()),
         })
     }
 

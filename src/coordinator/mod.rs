@@ -184,7 +184,7 @@ impl Execution<'_> {
         let catching_up = self.region.catch_up_with_configuration(&request.namespace);
         let caught_up = timeout_at(self.deadline, catching_up).await;
         caught_up.map_err(|_| {
-            self.late("this node has just started, and did not get how the namespace is configured")
+            self.late("this node has just started and did not receive the namespace configuration")
         })??;
         self.level = self.region.level_of(request);
         Ok(())
@@ -260,7 +260,8 @@ impl Execution<'_> {
         let Some(level) = self.level else {
             let name = self.region.namespace(&self.request.namespace).default_consistency;
             return Err(RegionError::unavailable(format!(
-                "the configuration of the namespace (default_consistency) asks for consistency {name:?}, which this version does not know: nothing was done; use one of {}",
+                "the namespace's default_consistency is {name:?}, which this version does not \
+                 support: nothing was changed; use one of {}",
                 Consistency::names()
             )));
         };
@@ -269,7 +270,9 @@ impl Execution<'_> {
             && transaction.is_conditional()
         {
             return Err(RegionError::Invalid(
-                "a precondition cannot be linearizable at consistency global_quorum, where regions write without asking each other: use strong, or local_quorum for a precondition within this region"
+                "a precondition cannot be linearizable at consistency global_quorum, because \
+                 regions write without coordination: use strong, or local_quorum for a \
+                 precondition within this region"
                     .to_owned(),
             ));
         }
@@ -302,7 +305,8 @@ impl Execution<'_> {
     fn late(&self, why: &str) -> RegionError {
         RegionError::TimedOut {
             reason: format!(
-                "{why} within {} ms: nothing was done; allow more with Atoll-Timeout-Ms, or ask another region",
+                "{why} within {} ms: nothing was changed; allow more time with Atoll-Timeout-Ms, \
+                 or try another region",
                 self.request.timeout.as_millis()
             ),
             committed: Committed::No,
@@ -313,7 +317,9 @@ impl Execution<'_> {
     fn unknown_in_time(&self) -> RegionError {
         RegionError::TimedOut {
             reason: format!(
-                "the outcome of the write was not known after {} ms: it may still be made; send it again if it has an Idempotency-Key or doing it twice is harmless, else read to find out",
+                "the outcome of the write was not known after {} ms: it may still be applied; \
+                 retry if it has an Idempotency-Key or is safe to repeat, otherwise read the data \
+                 to check",
                 self.request.timeout.as_millis()
             ),
             committed: Committed::Unknown,
@@ -363,7 +369,7 @@ impl Execution<'_> {
             .region
             .scan(query.clone(), self.scope, self.admission.clone());
         let read = timeout_at(self.deadline, reading).await;
-        read.map_err(|_| self.late("reading took too long"))?
+        read.map_err(|_| self.late("the read did not finish"))?
     }
 
     async fn configure(

@@ -36,7 +36,8 @@ impl LocalRegion {
     pub async fn change_node(&self, node: NodeId, change: NodeChange) -> Result<(), RegionError> {
         let Some(groups) = &self.parts.groups else {
             return Err(RegionError::Conflict(format!(
-                "region {} has one node and takes no others: give it more nodes in regions.toml and start its node again",
+                "region {} is a single-node region, so its membership cannot be changed: add \
+                 nodes to it in regions.toml and restart its node",
                 self.parts.context.identity.region
             )));
         };

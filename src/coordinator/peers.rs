@@ -50,8 +50,11 @@ impl AnswerPeers for LocalRegion {
         request.timeout = request.timeout.min(most);
         let refused = |error| Ok(encode_answer(&self.refusal(&request, error)));
         if !is_inside && !is_of_clients(&request) {
-            let what = if request.is_read() { "reads" } else { "writes into" };
-            let reason = format!("{} {what} {}: nothing was done", from.region, request.namespace);
+            let what = if request.is_read() { "read" } else { "write to" };
+            let reason = format!(
+                "region {} is not allowed to {what} {}: nothing was changed",
+                from.region, request.namespace
+            );
             let breaches = &self.context().breaches;
             breaches.note(Breach::Administration, &from, &reason);
             return refused(RegionError::Invalid(reason));
@@ -78,7 +81,8 @@ impl AnswerPeers for LocalRegion {
         if answer.len() > limits::FORWARDED_ANSWER_BYTES_MAX {
             let node = self.context().identity.node;
             return refused(RegionError::unavailable(format!(
-                "the answer has {} bytes, more than nodes pass on: ask {node}, which has what it is made of",
+                "the response of {} bytes is too large to forward between nodes: send the \
+                 request directly to {node}, which holds the data",
                 answer.len()
             )));
         }

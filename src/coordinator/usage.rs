@@ -57,7 +57,7 @@ impl LocalRegion {
             match gathering.await {
                 Ok(found) => context.usage.set_gathered(Some(found)),
                 // What they have said last counts on.
-                Err(error) => tracing::debug!(%error, "other nodes do not say how much namespaces take"),
+                Err(error) => tracing::debug!(%error, "failed to gather namespace usage from other nodes"),
             }
         }
     }

@@ -235,7 +235,7 @@ impl Scrubber {
                 Ok(_) => {}
                 Err(error) => {
                     let (own, peer, error) = (copies.own, other.id, error_chain(&error));
-                    tracing::info!(%own, %partition, %peer, %error, "no digest came to compare the own one with");
+                    tracing::info!(%own, %partition, %peer, %error, "failed to fetch the peer's digest for comparison");
                 }
             }
         }
@@ -265,7 +265,7 @@ impl Scrubber {
                 Ok((vector, rows)) => sent.push((other.id, vector, rows)),
                 Err(error) => {
                     let (peer, error) = (other.id, error_chain(&error));
-                    tracing::info!(%own, %partition, %peer, %error, "no rows came to compare the own ones with");
+                    tracing::info!(%own, %partition, %peer, %error, "failed to fetch the peer's rows for comparison");
                 }
             }
         }
@@ -311,15 +311,17 @@ impl Scrubber {
         if let Some(example) = found.undecided.first() {
             let (rows, example) = (found.undecided.len(), name_of(example));
             let remedy = match Id::IS_REGION {
-                true => "`atoll repair --from REGION` takes those of one region",
-                false => "start the nodes that are away, or replace the one that is wrong",
+                true => "run `atoll repair --from REGION` to adopt one region's rows",
+                false => "start the nodes that are down, or replace the faulty node",
             };
-            tracing::error!(%own, %partition, rows, %example, "data have diverged: rows differ between copies that have the same changes, and no majority has the same; {remedy}");
+            tracing::error!(%own, %partition, rows, %example, "data has diverged: replicas with the same changes have different rows, and no \
+                 majority agrees; {remedy}");
         }
         let mut replaced = 0;
         if let Some(example) = found.adopted.first() {
             let (rows, example) = (found.adopted.len(), name_of(&example.key));
-            tracing::error!(%own, %partition, rows, %example, "data had diverged: own rows are replaced by those that most copies have; the conflict ledger has the values that they had");
+            tracing::error!(%own, %partition, rows, %example, "data had diverged: replacing local rows with the majority's; the previous \
+                 values are in the conflict log");
             let left = self.adopt::<Id>(partition, &found.adopted, seen).await;
             found.undecided.extend(left.iter().map(|row| row.key.clone()));
             let written = &found.adopted[..rows - left.len()];
@@ -361,7 +363,7 @@ impl Scrubber {
             };
             if let Err(why) = self.carry_out(partition, adopt).await {
                 let region = self.context.identity.region;
-                tracing::warn!(%region, %partition, %why, "rows could not be replaced; trying again soon");
+                tracing::warn!(%region, %partition, %why, "failed to replace rows; retrying shortly");
                 break;
             }
             rest = behind;
@@ -413,7 +415,7 @@ fn changed_between(
 /// The record of a row, for people.
 pub(super) fn name_of(key: &[u8]) -> String {
     RowKey::decode(key).map_or_else(
-        |_| "a key that cannot be read".to_owned(),
+        |_| "an undecodable key".to_owned(),
         |key| format!("{}/{}", key.row.record.namespace, key.row.record.key.as_str()),
     )
 }

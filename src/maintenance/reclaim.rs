@@ -24,7 +24,7 @@ pub(crate) async fn reclaim(context: Arc<NodeContext>) {
         pause = match reclaimed {
             Ok(()) => PAUSE,
             Err(error) => {
-                tracing::warn!(node = %context.identity.node, %error, "the disk is full, and what was removed still takes its space; trying again");
+                tracing::warn!(node = %context.identity.node, %error, "the disk is full and the space of deleted data could not be reclaimed; retrying");
                 PAUSE_MAX.min(pause * 2)
             }
         };

@@ -111,7 +111,7 @@ impl Retention {
                 Ok(None) => {}
                 Err(error) => {
                     let error = error_chain(&error);
-                    tracing::error!(region = %self.context.identity.region, %partition, %error, "looking through the log failed");
+                    tracing::error!(region = %self.context.identity.region, %partition, %error, "failed to scan the log for truncation");
                 }
             }
         }
@@ -167,7 +167,7 @@ impl Retention {
                 }
                 Err(error) => {
                     let error = error_chain(&error);
-                    tracing::error!(region = %self.context.identity.region, %partition, %error, "looking for expired outcomes failed");
+                    tracing::error!(region = %self.context.identity.region, %partition, %error, "failed to scan for expired idempotency outcomes");
                 }
             }
         }
@@ -183,7 +183,8 @@ impl Retention {
         if is_over != self.was_over_limit {
             let region = self.context.identity.region;
             if is_over {
-                tracing::warn!(%region, bytes, limit, "the logs are over log_retention_bytes: the oldest entries go, and peers that lack them need a resync");
+                tracing::warn!(%region, bytes, limit, "the logs are over log_retention_bytes: truncating the oldest entries; peers \
+                     that have not received them will need a resync");
             } else {
                 tracing::info!(%region, bytes, limit, "the logs are under log_retention_bytes again");
             }

@@ -114,7 +114,7 @@ impl Scrubber {
             return;
         };
         let (region, why) = (self.context.identity.region, error_chain(&error));
-        tracing::warn!(%region, %partition, error = %why, "a partition could not be read for its scrub; trying again soon");
+        tracing::warn!(%region, %partition, error = %why, "failed to read a partition during scrub; retrying shortly");
         let mut progress = self.context.scrub();
         if error.is_damage() {
             progress.note_damaged(partition, 1);
@@ -175,12 +175,13 @@ impl Scrubber {
             }
             if !written.is_empty() {
                 let leaves = std::mem::take(&mut written).len();
-                tracing::warn!(%region, %partition, leaves, "damaged rows were repaired; the conflict ledger has what they were");
+                tracing::warn!(%region, %partition, leaves, "corrupt rows were repaired; the previous values are in the conflict log");
                 context.scrub().note_repaired(leaves);
             }
             if !damages.is_empty() && repairs < REPAIRS_MAX {
                 let leaves = damages.len();
-                tracing::error!(%region, %partition, leaves, "rows are not what was written: the disk or a program has changed them; getting them from other nodes");
+                tracing::error!(%region, %partition, leaves, "rows are corrupt: the disk or another program altered them; fetching them \
+                     from other nodes");
                 for damages in damages.chunks(limits::COMPARED_LEAVES_MAX) {
                     scrub = Box::pin(self.repair(partition, scrub, damages.to_vec(), &mut written)).await?;
                 }
@@ -259,7 +260,7 @@ impl Scrubber {
                 Ok(theirs) => theirs,
                 Err(error) => {
                     let error = error_chain(&error);
-                    tracing::info!(%region, %partition, %source, %error, "no rows came to repair others with");
+                    tracing::info!(%region, %partition, %source, %error, "failed to fetch rows for repair");
                     continue;
                 }
             };
@@ -280,7 +281,8 @@ impl Scrubber {
         }
         if let Some(example) = damages.iter().find_map(|damage| counters.get(&damage.leaf)) {
             let example = name_of(example);
-            tracing::error!(%region, %partition, %example, "a damaged counter may have been added to, and is wrong in all regions then: see `atoll repair --help`");
+            tracing::error!(%region, %partition, %example, "a corrupt counter may have been incremented, which would make it wrong in all \
+                 regions: see `atoll repair --help`");
         }
         Ok(scrub)
     }
@@ -297,7 +299,7 @@ impl Scrubber {
             && let Err(why) = self.carry_out(partition, Maintenance::Repair(repairs)).await
         {
             let region = self.context.identity.region;
-            tracing::warn!(%region, %partition, %source, %why, "damaged rows could not be repaired; trying again in the next round");
+            tracing::warn!(%region, %partition, %source, %why, "failed to repair corrupt rows; retrying in the next round");
             return Vec::new();
         }
         leaves
@@ -318,7 +320,7 @@ impl Scrubber {
         // It may wait for a majority of its group, and other partitions for this one.
         let repaired = timeout(Duration::from_millis(limits::FILLING_TIMEOUT_MS), repaired).await;
         repaired
-            .map_err(|_| "it takes too long".to_owned())?
+            .map_err(|_| "the operation timed out".to_owned())?
             .unwrap_or_else(|_| Err(failed()))
     }
 }

@@ -121,11 +121,11 @@ pub enum BucketChange {
 /// Why a bucket is not changed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum BucketRefusal {
-    #[error("the bucket exists already")]
+    #[error("the bucket already exists")]
     Exists,
-    #[error("there is no such bucket")]
+    #[error("the bucket does not exist")]
     Absent,
-    #[error("the documents of the bucket would have {0} bytes, and may have {max}", max = limits::BUCKET_DOCUMENTS_BYTES_MAX)]
+    #[error("the bucket's configuration documents would total {0} bytes, which exceeds the limit of {max}", max = limits::BUCKET_DOCUMENTS_BYTES_MAX)]
     TooLarge(usize),
 }
 

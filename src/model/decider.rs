@@ -49,16 +49,17 @@ impl fmt::Display for Decider {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
             Self::Anyone => "any region",
-            Self::Home(_) => "the home region of the namespace, which alone changes its configuration",
+            Self::Home(_) => "the namespace's home region, the only region that can change its configuration",
             Self::Arbiter(_) => {
-                "the first region of this cluster by name, which alone gives a namespace its first home"
+                "the first region of this cluster by name, the only region that can assign a \
+                 namespace's first home region"
             }
         })
     }
 }
 
 /// What to do when the region that decides is lost, for errors.
-pub const WAY_OUT: &str = "try again, or if it is lost for good use \"force\": true";
+pub const WAY_OUT: &str = "try again, or use \"force\": true if the region is permanently lost";
 
 #[cfg(test)]
 mod tests {

@@ -118,7 +118,9 @@ impl fmt::Display for Hlc {
 /// came with may be persisted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error(
-    "a stamp or an incarnation is {ahead_days} days ahead of this node's clock, and no more than {} are taken in, since these numbers end in 2106 and never go back; check the clocks of both regions",
+    "a timestamp or incarnation is {ahead_days} days ahead of this node's clock; the limit is {} \
+     days, because these values never decrease and overflow in 2106; check the clocks of both \
+     regions",
     limits::STAMP_AHEAD_DAYS_MAX
 )]
 pub struct DriftError {
@@ -181,7 +183,7 @@ impl HybridClock {
     pub fn observe(&self, last: Hlc) {
         self.with(NTP64(last.0), |clock| {
             let accepted = clock.update_with_timestamp(&uhlc::Timestamp::new(NTP64(last.0), *clock.get_id()));
-            assert!(accepted.is_ok(), "a stamp is never ahead of itself");
+            assert!(accepted.is_ok(), "a timestamp is never ahead of itself");
         });
     }
 
@@ -197,7 +199,7 @@ impl HybridClock {
                 // Seen from `last` itself the stamp is not ahead, so it is accepted.
                 NOW.with(|cell| cell.set(last));
                 let accepted = clock.update_with_timestamp(&uhlc::Timestamp::new(last, *clock.get_id()));
-                assert!(accepted.is_ok(), "a stamp is never ahead of itself");
+                assert!(accepted.is_ok(), "a timestamp is never ahead of itself");
             }
             Hlc(first)
         })

@@ -20,7 +20,8 @@ pub struct IdempotencyKey(std::sync::Arc<str>);
 /// Why a text is no idempotency key.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error(
-    "the idempotency key has {bytes} bytes or some that are no visible ASCII: use 1 to {max} bytes, such as a UUID",
+    "the idempotency key ({bytes} bytes) is not valid: use 1 to {max} bytes of printable ASCII, \
+     such as a UUID",
     max = limits::IDEMPOTENCY_KEY_BYTES_MAX
 )]
 pub struct IdempotencyKeyError {
@@ -159,22 +160,24 @@ impl IdempotencyTally {
 pub enum NotDecided {
     /// Its key was used for another request.
     #[error(
-        "the idempotency key {:?} was used for another request within the last 24 hours: use a new key for every \
-         request that is not a repeat, and repeat a request exactly as it was",
+        "the idempotency key {:?} was used for another request within the last 24 hours: use a \
+         new key for each new request, and send retries unchanged",
         .0.as_str()
     )]
     Reused(IdempotencyKey),
     /// The partition remembers so much for the namespace or its tenant, and has no room for more.
     #[error(
-        "this partition remembers {} outcomes of {} bytes for idempotency keys of the namespace or its tenant, the most that it \
-         may now: nothing was done; send it without Idempotency-Key, or again when some have expired",
+        "the namespace or its tenant has reached its current limit of {} idempotency records ({} \
+         bytes) in this partition, so nothing was changed; send the request without \
+         Idempotency-Key, or retry when records have expired",
         .0.records, .0.bytes
     )]
     Full(IdempotencyTally),
     /// The idempotency records of the namespace or its tenant have reached the quota's allowance.
     #[error(
-        "the idempotency records of the namespace or its tenant have reached the {0} bytes that its quota allows, so \
-         nothing was done; send the request without Idempotency-Key, retry when records have expired, or raise the quota"
+        "the idempotency records of the namespace or its tenant have reached the {0} bytes that \
+         its quota allows, so nothing was changed; send the request without Idempotency-Key, \
+         retry when records have expired, or raise the quota"
     )]
     OverAllowance(u64),
     /// It adds to a namespace that has used up its quota, or whose tenant has.
@@ -238,6 +241,9 @@ mod tests {
         let day = limits::IDEMPOTENCY_SECONDS * 1_000_000;
         assert!(!is_expired(at, WallTime::from_micros(1_000_000 + day - 1)));
         assert!(is_expired(at, WallTime::from_micros(1_000_000 + day)));
-        assert!(!is_expired(at, WallTime::default()), "a clock set back keeps it");
+        assert!(
+            !is_expired(at, WallTime::default()),
+            "the outcome is retained if the clock moves back"
+        );
     }
 }

@@ -32,12 +32,14 @@ pub enum NameError {
     },
     /// Namespace with a wrong length or character.
     #[error(
-        "namespace {0:?} is not valid: use 2 to 63 characters of a-z, 0-9 and '-', starting with a letter or digit, or the name of a bucket"
+        "namespace {0:?} is not valid: use 2 to 63 characters of a-z, 0-9 and '-', starting with \
+         a letter or digit, or a valid bucket name"
     )]
     Namespace(String),
     /// Bucket whose name breaks the rules of S3.
     #[error(
-        "bucket {0:?} is not valid: use 3 to 63 characters of a-z, 0-9, '-' and '.', with a letter or digit at both ends and on both sides of each '.', and no IP address"
+        "bucket {0:?} is not valid: use 3 to 63 characters of a-z, 0-9, '-' and '.', with a \
+         letter or digit at both ends and on both sides of each '.'; IP addresses are not allowed"
     )]
     Bucket(String),
     /// Key, member or field with a wrong length.

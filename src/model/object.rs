@@ -155,11 +155,11 @@ impl ObjectVersion {
             ),
         };
         if !is_bounded {
-            Some("it has more in its row than fits there")
+            Some("its inline data or chunk references exceed the row limit")
         } else if size != self.size {
-            Some("it has another size than its bytes")
+            Some("its declared size does not match its data")
         } else if self.part_sizes.len() > limits::UPLOAD_PARTS_MAX {
-            Some("it has more parts than there may be")
+            Some("it has too many parts")
         } else if self.text_bytes() > limits::OBJECT_TEXT_BYTES_MAX {
             Some("its headers, metadata and tags are too long")
         } else if pair_bytes(&self.checksums) > limits::OBJECT_CHECKSUMS_BYTES_MAX {
@@ -264,7 +264,7 @@ impl ObjectSummary {
 #[must_use]
 pub fn version_id(version: Version) -> SubKey {
     let id = format!("{:016x}-{}", !version.hlc.0, version.region);
-    SubKey::new(&id).expect("a stamp and the name of a region are short")
+    SubKey::new(&id).expect("a timestamp and a region name fit in a sub-key")
 }
 
 /// The stamp that the id of a version tells; none of the `null` version.
@@ -285,7 +285,7 @@ pub fn marker_above(version: Version) -> SubKey {
 /// See [`NULL_VERSION`].
 #[must_use]
 pub fn null_version() -> SubKey {
-    SubKey::new(NULL_VERSION).expect("it is short")
+    SubKey::new(NULL_VERSION).expect("the null version ID is a valid sub-key")
 }
 
 /// The id that a client names; none if no version can have it.
@@ -441,7 +441,7 @@ mod tests {
         assert_eq!(
             of(u64::MAX, ObjectBytes::Manifests(vec![manifest; 2])),
             None,
-            "nothing overflows"
+            "the sum saturates instead of overflowing"
         );
     }
 }

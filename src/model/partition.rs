@@ -43,14 +43,16 @@ pub enum CommitRefusal {
     Gap { first: Dot, applied: Seq },
     /// It was applied in part: a replica has used a seq twice, or cut its log in two ways.
     #[error(
-        "commit {first}-{last_seq} overlaps what was applied up to {applied}: a seq was used twice; re-admit {} as a new incarnation",
+        "commit {first}-{last_seq} overlaps the changes applied up to {applied}: a sequence \
+         number was reused; re-admit {} as a new incarnation",
         .first.replica
     )]
     Overlap { first: Dot, last_seq: Seq, applied: Seq },
     /// A peer sends changes of this very replica that this replica has not made: it has lost a part of its log, as after
     /// a restore from a backup, and would use their seqs again (lesson 5).
     #[error(
-        "commit {first} is this region's own, but it has made none beyond seq {applied}: a part of its data was lost; re-admit {} as a new incarnation",
+        "commit {first} originated in this region, but the local history ends at seq {applied}: \
+         data was lost; re-admit {} as a new incarnation",
         .first.replica
     )]
     OwnReplica { first: Dot, applied: Seq },
@@ -62,7 +64,7 @@ pub enum CommitRefusal {
         home: PartitionId,
     },
     /// It has seen what this partition has not.
-    #[error("commit {first} depends on changes that are not here yet")]
+    #[error("commit {first} depends on changes that have not been applied yet")]
     MissingDependencies { first: Dot },
 }
 

@@ -115,7 +115,7 @@ impl PartitionScope {
     pub fn only(self) -> PartitionId {
         match self {
             Self::Partition(only) => only,
-            Self::All | Self::These(_) => panic!("a record is in one partition"),
+            Self::All | Self::These(_) => panic!("expected a single-partition scope"),
         }
     }
 

@@ -60,7 +60,7 @@ fn an_applied_commit_moves_the_state() {
     assert_eq!(
         state.last_hlc,
         Hlc(101),
-        "the stamp of the last change, not of the first"
+        "must be the timestamp of the last change, not the first"
     );
     assert_eq!((state.log_entries(), state.log_bytes), (1, 70));
 
@@ -69,7 +69,7 @@ fn an_applied_commit_moves_the_state() {
         ..commit("a", 4, 1, &[])
     };
     assert_eq!(state.advance(&older, 30), Ok(LogIndex(2)));
-    assert_eq!(state.last_hlc, Hlc(101), "it never moves back");
+    assert_eq!(state.last_hlc, Hlc(101), "the timestamp never decreases");
     assert_eq!((state.log_entries(), state.log_bytes), (2, 100));
 }
 
@@ -112,12 +112,20 @@ fn own_changes_that_were_lost_are_not_taken_back_under_the_same_name() {
         incarnation: Incarnation(2),
         ..replica("a")
     };
-    assert_eq!(check(replica("a"), &commit("a", 3, 1, &[])), Ok(()), "an echo");
-    assert_eq!(check(replica("b"), &commit("a", 4, 1, &[])), Ok(()), "another's");
+    assert_eq!(
+        check(replica("a"), &commit("a", 3, 1, &[])),
+        Ok(()),
+        "echo of an applied local commit"
+    );
+    assert_eq!(
+        check(replica("b"), &commit("a", 4, 1, &[])),
+        Ok(()),
+        "commit from another region"
+    );
     assert_eq!(
         check(second, &commit("a", 4, 1, &[])),
         Ok(()),
-        "of an earlier incarnation"
+        "commit from an earlier incarnation"
     );
     let lost = commit("a", 4, 1, &[]);
     let refusal = CommitRefusal::OwnReplica {
@@ -132,7 +140,7 @@ fn own_changes_that_were_lost_are_not_taken_back_under_the_same_name() {
     assert_eq!(
         check(replica("a"), &of_second),
         Ok(()),
-        "of a later incarnation, lost in a rollback that also set the clock back"
+        "commit from a later incarnation, lost in a rollback that also set the clock back"
     );
 }
 

@@ -89,7 +89,7 @@ impl fmt::Debug for Version {
 
 /// A text is not a version.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("{0:?} is not a version: pass one as Atoll-Version or ETag gave it")]
+#[error("{0:?} is not a version: use a value returned in Atoll-Version or ETag")]
 pub struct VersionError(String);
 
 impl std::str::FromStr for Version {

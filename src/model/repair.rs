@@ -218,7 +218,7 @@ mod tests {
         let right = rows(&[(&a, "1"), (&b, "2")]);
         let found = rows(&[(&a, "x"), (&c, "3")]);
         let Some(Repair::Rows(repairs)) = repair(damage(leaf, &right, &found), &found, &right) else {
-            panic!("the other region has what is missing");
+            panic!("the other region has the correct rows");
         };
         let row = |key: &Bytes| {
             repairs
@@ -242,7 +242,7 @@ mod tests {
         let found = rows(&[(&a, "x"), (&b, "2")]);
         let ahead = rows(&[(&a, "1"), (&b, "newer")]);
         let Some(Repair::Rows(repairs)) = repair(damage(leaf, &right, &found), &found, &ahead) else {
-            panic!("one row makes up for the difference");
+            panic!("one row accounts for the difference");
         };
         assert_eq!((repairs.len(), &repairs[0].key), (1, &a));
         // Where the right row has been written anew elsewhere nothing proves what it was.
@@ -255,7 +255,7 @@ mod tests {
         let (leaf, [a, ..]) = keys();
         let (now, before) = (
             rows(&[(&a, "1")]),
-            rows(&[(&a, "damaged and written anew since")]),
+            rows(&[(&a, "corrupted and then overwritten")]),
         );
         let damage = damage(leaf, &before, &now);
         assert_eq!(repair(damage, &now, &now), Some(Repair::Sum(damage)));

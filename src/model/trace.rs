@@ -27,7 +27,7 @@ pub struct TraceContext {
 
 /// A text that is no `traceparent`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-#[error("it is no traceparent: use 00-TRACE-PARENT-FLAGS with 32, 16 and 2 lower-case hexadecimal digits")]
+#[error("invalid traceparent: use 00-TRACE-PARENT-FLAGS with 32, 16 and 2 lowercase hexadecimal digits")]
 pub struct TraceContextError;
 
 /// The flag that says that a trace is sampled.

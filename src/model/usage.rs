@@ -214,7 +214,8 @@ pub enum UsedUp {
     },
     /// It has nothing in it, and would be one too many.
     #[error(
-        "the tenant has data in {} namespaces, as many as it may: nothing was done; write into one of these, or delete all that one of them has",
+        "the tenant has reached the limit of {} namespaces with data: nothing was changed; write \
+         to one of those namespaces, or delete all data from one of them",
         limits::TENANT_NAMESPACES_MAX
     )]
     Namespaces,
@@ -228,7 +229,7 @@ fn described(is_of_tenant: bool, usage: Usage, quota: Quota) -> String {
     ];
     let both = both.into_iter().flatten().collect::<Vec<_>>().join(", ");
     let (who, admin) = match is_of_tenant {
-        true => ("the tenant", "an admin of the cluster"),
+        true => ("the tenant", "a cluster admin"),
         false => ("the namespace", "an admin"),
     };
     let overhead = usage.overhead_bytes();

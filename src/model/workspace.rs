@@ -111,7 +111,7 @@ pub struct RecordedLoser {
 /// Why a commit could not be applied.
 #[derive(Debug, thiserror::Error)]
 pub enum ApplyError<E> {
-    #[error("reading rows failed")]
+    #[error("failed to read rows")]
     Source(#[source] E),
     /// The commit holds a change that does not fit.
     #[error(transparent)]
@@ -193,7 +193,7 @@ impl<'a, S: RowSource> Workspace<'a, S> {
             self.overlay.rows.insert(id.clone(), Exchange { before, after });
         }
         let exchange = self.overlay.rows.get_mut(id);
-        Ok(exchange.expect("it is there, or was inserted right above"))
+        Ok(exchange.expect("the row was inserted if it was missing"))
     }
 
     pub fn apply(&mut self, commit: &Commit) -> Result<(), ApplyError<S::Error>> {
@@ -295,7 +295,7 @@ impl<'a, S: RowSource> Workspace<'a, S> {
             self.overlay.summaries.insert(record.clone(), exchange);
         }
         let exchange = self.overlay.summaries.get_mut(record);
-        Ok(exchange.expect("it is there, or was inserted right above"))
+        Ok(exchange.expect("the summary was inserted if it was missing"))
     }
 
     /// Joins a row of another region with the one that is stored, as [`join`](rows::join()) says. Each row comes once.

@@ -171,8 +171,8 @@ fn of_a_namespace_that_is_used_up_only_what_does_not_add_to_it_is_made() {
     };
     let delete = || write("a", Operation::DeleteRegister { context: None });
     assert!(!is_made(&[put("b")]) && !is_made(&[add_member("s", "x"), put("a")]));
-    assert!(is_made(&[put("a")]), "it is as long as before");
-    assert!(is_made(&[put("b"), delete()]), "one comes and one goes");
+    assert!(is_made(&[put("a")]), "the size is unchanged");
+    assert!(is_made(&[put("b"), delete()]), "the delete offsets the insert");
     assert_eq!(preparation.finish().unwrap().changes.len(), 3);
     let rows = workspace.into_overlay().rows;
     let is_there = |write: WriteRequest| rows[&write.row().unwrap()].after.is_some();

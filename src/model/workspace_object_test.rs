@@ -174,11 +174,15 @@ fn what_expires_is_hidden_where_versions_are_kept_and_old_ones_go() {
     assert_eq!(marker.effect, counted(1, 0));
     let stamp = marker.version.unwrap();
     let Some(Summary::Object(shown)) = region.summary(RecordType::Object).cloned() else {
-        panic!("there is a delete marker");
+        panic!("expected a delete marker");
     };
     assert!(shown.is_delete_marker && shown.version == stamp);
     let end_marker = || expire(&shown.id, stamp, true, true);
-    assert_eq!(region.effect(end_marker()), counted(0, 0), "it hides something");
+    assert_eq!(
+        region.effect(end_marker()),
+        counted(0, 0),
+        "the marker still hides a version"
+    );
     region.one(remove(&new_id)).unwrap();
     assert_eq!(region.effect(end_marker()), WriteEffect::DeleteMarkerRemoved);
     assert!(region.tables.rows.is_empty() && region.tables.summaries.is_empty());
@@ -205,7 +209,7 @@ fn what_another_region_has_written_before_it_heard_of_the_end_is_shown() {
     let old = region.one(put("old", true)).unwrap().version.unwrap();
     let new = version("eu", old.hlc.0 + 5);
     let marker = region.one(expire(&version_id(old), old, true, true)).unwrap();
-    assert!(marker.version > Some(new), "it was written later");
+    assert!(marker.version > Some(new), "the marker has the later timestamp");
     let written = ObjectVersion {
         etag: "new".to_owned(),
         ..ObjectVersion::default()
@@ -266,9 +270,9 @@ fn where_all_bytes_are_used_up_uploads_are_finished_and_objects_deleted() {
     };
     assert!(
         is_made(&[remove(&null_version())]),
-        "an unknown key needs no room"
+        "deleting a missing key needs no quota"
     );
     assert!(!is_made(&[add_part(3)]));
-    assert!(is_made(&finish), "its bytes were counted as those of parts");
+    assert!(is_made(&finish), "the parts already counted toward the quota");
     assert!(is_made(&[put("", true)]) && !is_made(&[put("a", true)]));
 }

@@ -41,13 +41,21 @@ fn preconditions_on_parts_see_earlier_writes_of_their_commit() {
         let done: Vec<bool> = answers.iter().map(Result::is_ok).collect();
         assert_eq!(done, [true, false, true, false, true]);
         assert_eq!(answers[1], refused(Some(tag(&answers[0]))));
-        assert_eq!(answers[2].as_ref().unwrap().tag, None, "it is gone");
+        assert_eq!(
+            answers[2].as_ref().unwrap().tag,
+            None,
+            "a removed part has no tag"
+        );
         assert_eq!(answers[3], refused(None));
-        assert_ne!(tag(&answers[4]), tag(&answers[0]), "it is another one");
+        assert_ne!(
+            tag(&answers[4]),
+            tag(&answers[0]),
+            "a recreated part has a new tag"
+        );
         assert_eq!(
             commit.unwrap().changes.len(),
             3,
-            "refused requests leave no change"
+            "rejected requests make no changes"
         );
     }
 }
@@ -81,7 +89,7 @@ fn the_tag_of_a_part_holds_until_its_next_change_and_not_that_of_another_part() 
         assert_eq!(region.one(when(differs(first), remove())), refused(Some(first)));
         let answer = region.one(when(matches(first), put()));
         let second = tag(&answer);
-        assert_ne!(second, first, "what shows the same was put again");
+        assert_ne!(second, first, "rewriting the same value changes the tag");
         for request in [put(), remove()] {
             assert_eq!(region.one(when(matches(first), request)), refused(Some(second)));
         }
@@ -132,7 +140,11 @@ fn a_counter_is_there_until_it_is_reset() {
     let done: Vec<bool> = answers.iter().map(Result::is_ok).collect();
     assert_eq!(done, [true, false, true, false, true]);
     assert_eq!(answers[3], refused(None));
-    assert_ne!(tag(&answers[4]), tag(&answers[0]), "it is another one");
+    assert_ne!(
+        tag(&answers[4]),
+        tag(&answers[0]),
+        "a recreated counter has a new tag"
+    );
 }
 
 #[test]

@@ -20,7 +20,7 @@ fn preconditions_see_earlier_writes_of_their_commit() {
     assert_eq!(
         commit.unwrap().changes.len(),
         3,
-        "refused requests leave no change"
+        "rejected requests make no changes"
     );
     let first = answers[0].as_ref().unwrap().version.unwrap();
     let refusal = WriteRefusal::PreconditionFailed {
@@ -134,7 +134,7 @@ fn a_sibling_that_the_region_has_not_applied_is_not_replaced() {
     assert_eq!(
         *replaces,
         Replaces::Exactly(Vec::new()),
-        "the region does not claim to replace it"
+        "the commit must not replace an unseen sibling"
     );
 
     let written = |text: &str, replaces| Change {
@@ -156,7 +156,7 @@ fn a_sibling_that_the_region_has_not_applied_is_not_replaced() {
     assert_eq!(
         here.register(),
         there.register(),
-        "in either order of arrival, though a peer claims it"
+        "delivery order must not matter, even if a peer claims to replace an unseen sibling"
     );
     assert_eq!(here.register().versions().len(), 2);
 }
@@ -181,7 +181,7 @@ fn concurrent_writes_put_the_loser_into_the_ledger_with_its_bytes() {
             loser.reason,
             loser.value.map(|value| match value {
                 LostValue::Bytes(bytes) => String::from_utf8(bytes.to_vec()).unwrap(),
-                LostValue::Object(value) => panic!("{value:?} is no register's"),
+                LostValue::Object(value) => panic!("{value:?} is not a register value"),
             }),
         )
     };
@@ -288,7 +288,7 @@ fn equal_values_are_one_and_none_of_them_is_lost() {
         assert_eq!(
             region.register().versions().len(),
             contents.len(),
-            "all dots stay"
+            "all dots are retained"
         );
         assert_eq!(region.register().visible(NOW).count(), shown, "{contents:?}");
         let tag = region.register().entity_tag(NOW).unwrap_or_default();
@@ -352,7 +352,10 @@ fn a_delete_with_a_context_takes_what_was_read_and_leaves_what_was_not() {
     let again = region
         .one(delete(ConflictPolicy::Siblings, &siblings[..1]))
         .unwrap();
-    assert_eq!(again.version, None, "what it names is gone");
+    assert_eq!(
+        again.version, None,
+        "the version in the context is already deleted"
+    );
 
     // Under `lww` it ranks highest, and what the client has not read is in the ledger.
     let mut region = Region::new();
@@ -368,7 +371,7 @@ fn a_put_says_its_tag_unless_others_are_shown_beside_it() {
     let first = region.one(put_back("first", Vec::new())).unwrap();
     assert_eq!(first.tag, first.version.map(|version| version.to_string()));
     let second = region.one(put_back("second", Vec::new())).unwrap();
-    assert_eq!(second.tag, None, "the client has not read the first");
+    assert_eq!(second.tag, None, "the client has not read the first version");
     let seen = vec![first.version.unwrap(), second.version.unwrap()];
     let third = region.one(put_back("third", seen)).unwrap();
     assert_eq!(third.tag, third.version.map(|version| version.to_string()));
@@ -394,7 +397,7 @@ fn a_listing_knows_what_is_shown_at_any_time() {
         let contents: Vec<_> = versions.iter().map(life).collect();
         let (region, _) = concurrent(ConflictPolicy::Siblings, &contents);
         let Some(Summary::Register(listed)) = region.summary(RecordType::Register) else {
-            panic!("it is not listed")
+            panic!("expected a register summary")
         };
         for now in (1000..10_000).step_by(500).map(WallTime::from_millis) {
             let shown = region.register().visible(now).next();
@@ -418,7 +421,11 @@ fn under_lww_a_version_that_is_seen_and_not_named_goes_to_the_ledger() {
     let mut region = Region::new();
     let first = region.one(put("first")).unwrap().version.unwrap();
     region.one(lww_put_back("second", vec![first])).unwrap();
-    assert_eq!(region.losers, [], "what is named is replaced");
+    assert_eq!(
+        region.losers,
+        [],
+        "a version in the context is replaced without a conflict"
+    );
     let second = region.register().versions()[0].version();
     assert!(second > first);
 
@@ -437,7 +444,7 @@ fn under_lww_a_version_that_is_seen_and_not_named_goes_to_the_ledger() {
     // Another region decides the same, from the commits alone.
     let mut other = Region::new();
     let Delta::Register { replaces, .. } = &commit.unwrap().changes[0].delta else {
-        panic!("not a register's")
+        panic!("expected a register delta")
     };
     assert_eq!(*replaces, Replaces::Exactly(Vec::new()));
     let written = |text: &str, replaces: &Replaces| Change {

@@ -142,7 +142,7 @@ impl Region {
     fn register(&self) -> &RegisterRow {
         match &self.tables.rows[&record(RecordType::Register).row()] {
             Row::Register(row) => row,
-            other => panic!("{other:?} is no register"),
+            other => panic!("{other:?} is not a register"),
         }
     }
 }
@@ -256,7 +256,7 @@ fn a_set_says_how_many_came_new_and_went() {
     assert_eq!(
         region.effect(set(&["b"], &["b"])),
         counted(1, 1),
-        "removed, then added: it is there"
+        "removes are applied before adds"
     );
     assert_eq!(
         region.summary(RecordType::Set),
@@ -265,11 +265,11 @@ fn a_set_says_how_many_came_new_and_went() {
     assert_eq!(
         region.effect(set(&["d", "d"], &["c", "c"])),
         counted(1, 1),
-        "named twice, counted once"
+        "duplicates count once"
     );
     assert_eq!(region.effect(set(&[], &["b", "d"])), counted(0, 2));
     assert_eq!(region.summary(RecordType::Set), None);
-    assert!(region.tables.rows.is_empty(), "removed members leave nothing");
+    assert!(region.tables.rows.is_empty(), "removed members leave no rows");
 }
 
 #[test]
@@ -340,11 +340,7 @@ fn versions_are_those_of_the_changes() {
     let at = |position| Some(commit.stamped(position).version());
     assert_eq!(versions, [at(1), at(2), None, at(3)]);
     assert_eq!((commit.first_seq, commit.last_seq()), (2, 5));
-    assert_eq!(
-        commit.deps,
-        VersionVector::new(),
-        "the origin's own entry is left out"
-    );
+    assert_eq!(commit.deps, VersionVector::new(), "dependencies omit the origin");
 }
 
 #[test]

@@ -40,7 +40,7 @@ pub(super) fn access_rules(
         }
     };
     if let Some(address) = open_address.filter(|_| strangers == Some(Role::Admin)) {
-        tracing::warn!(node = %node.id, %address, "whoever reaches this node may do everything, as regions.toml says");
+        tracing::warn!(node = %node.id, %address, "anonymous clients have admin access to this node, as set by auth.anonymous in regions.toml");
     }
     Ok(AccessRules {
         strangers,

@@ -199,7 +199,7 @@ async fn open_for_others(identity: &Identity, ports: &NodePorts) -> Result<Boots
         set.put(Family::Raft, &raft::applied(partition), &encode_applied(&applied));
     }
     write(ports, set).await?;
-    tracing::info!(node = %identity.node, region = %identity.region, "the region can take more nodes now: `atoll node add` adds them");
+    tracing::info!(node = %identity.node, region = %identity.region, "the region now supports multiple nodes: add them with `atoll node add`");
     Ok(state)
 }
 

@@ -102,13 +102,13 @@ impl Starting {
 
     async fn refused(self) -> String {
         let refused = within(self.joining).await.unwrap();
-        refused.err().expect("it is refused").to_string()
+        refused.err().expect("startup must fail").to_string()
     }
 
     /// Still waits after a while.
     async fn waits(&mut self) {
         let waited = tokio::time::timeout(Duration::from_millis(700), &mut self.joining);
-        assert!(waited.await.is_err(), "it waits for the others");
+        assert!(waited.await.is_err(), "the node must wait for its peers");
     }
 
     async fn kill(self) {
@@ -276,7 +276,7 @@ async fn a_configuration_without_most_of_those_who_agree_is_refused() {
     disk.write(&[set], Durability::Synced).unwrap();
     let error = one.start("n1", &disk, 101).refused().await;
     assert!(
-        error.contains("agrees with n2, which regions.toml does not have"),
+        error.contains("regions.toml is missing voting members of this region (n2)"),
         "{error}"
     );
     stop(vec![three.start("n1", &disk, 101).joined().await]).await;

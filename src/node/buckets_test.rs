@@ -181,7 +181,7 @@ async fn strangers_may_do_what_the_policy_of_a_bucket_lets_everybody_do() {
     for (text, is_public) in [
         (None, false),
         (Some(public), true),
-        (Some("of a newer version"), false),
+        (Some("unknown future format"), false),
         (Some(public), true),
         (None, false),
     ] {

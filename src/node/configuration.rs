@@ -136,11 +136,11 @@ impl ConfigFile {
             // Whether the node is to be open now, or somebody is about to copy the file, only a start tells.
             let path = self.auth_key.display();
             return Err(format!(
-                "{path} has gone: put it back, or start the node without it"
+                "{path} is missing: restore the file, or restart the node to run without it"
             ));
         }
         if state.next.is_some() {
-            return Err("another one is being put into force: try again in a second".to_owned());
+            return Err("another reload is in progress: try again in a second".to_owned());
         }
         let may = state.config.may_become(&config, self.region, self.node, members);
         may.map_err(|error| error.to_string())?;
@@ -180,7 +180,7 @@ impl Configuration for ConfigFile {
             Err(error) => {
                 self.state.lock().error = Some(error.clone());
                 Err(RegionError::Conflict(format!(
-                    "the configuration stays as it is: {error}"
+                    "the configuration was not reloaded: {error}"
                 )))
             }
         }

@@ -33,7 +33,7 @@ pub(super) fn make_groups(
     if context.store.get(Family::Meta, &meta::expelled())?.is_some() {
         context.groups.set_expelled(true);
         let own = membership.own;
-        tracing::error!(region = %context.identity.region, %own, "this node was removed from its region, and answers nothing");
+        tracing::error!(region = %context.identity.region, %own, "this node was removed from its region and rejects all requests");
     }
     let started = Incarnation::begin(context.clock.now(), None);
     Ok(Some(MultiRaft::new(MultiRaftParts {

@@ -113,7 +113,7 @@ pub(crate) async fn start(
     ports: NodePorts,
     surface: NodeSurface,
 ) -> Assembly {
-    let node: NodeId = node.parse().expect("it is the name of a node");
+    let node: NodeId = node.parse().expect("the node ID is valid");
     let (store, folder) = (Arc::clone(&ports.store), Path::new("memory"));
     let is_new = read(store.as_ref(), folder)
         .expect("the store is readable")
@@ -125,7 +125,8 @@ pub(crate) async fn start(
         partitions: cluster.partitions,
         now: ports.clock.now(),
     };
-    let identity = check_or_create(store.as_ref(), folder, &expected).expect("the store is of the node");
+    let identity =
+        check_or_create(store.as_ref(), folder, &expected).expect("the store belongs to this node");
     if is_new {
         // The only node of a region would ask the other regions whether there are data.
         let filled = all_filled(cluster.partitions, true);

@@ -97,7 +97,7 @@ impl NodeMetrics {
         https: Option<&HttpsCertificate>,
     ) -> String {
         let mut page = Page::new(context.identity.region.as_str(), context.identity.node.as_str());
-        page.about("What runs")
+        page.about("Build information")
             .info("build", label("version", env!("CARGO_PKG_VERSION")));
         self.requests.show(&mut page);
         self.show_commits(&mut page);
@@ -137,19 +137,19 @@ impl NodeMetrics {
             &self.commit_bytes,
         );
         show(
-            "Time of one write with its fsync",
+            "Duration of a group commit, including its fsync",
             "commit_group_seconds",
             1e6,
             &self.commit_micros,
         );
-        page.about("Groups that could not be written")
+        page.about("Failed group commits")
             .counter("commit_group_failures", self.commit_failures.get());
     }
 
     fn show_lag(&self, page: &mut Page) {
         let lags = self.lag_ms.lock();
         let lags = lags.iter().map(|(peer, lag)| (of_peer(*peer), lag));
-        page.about("How far this view of the peer was behind, once a second")
+        page.about("Replication lag behind the peer, sampled once per second")
             .histograms("link_lag_distribution_seconds", 1e3, lags);
     }
 }
@@ -168,14 +168,14 @@ fn show_links(page: &mut Page, context: &NodeContext) {
         let samples = peers.iter().map(|peer| (of_peer(peer.region), value(peer)));
         page.about(help).gauges(name, samples);
     };
-    show("1 while changes flow to and from the peer", "link_up", &|peer| {
-        f64::from(u8::from(peer.link == LinkState::Up))
-    });
     show(
-        "How far this view of the peer is behind",
-        "link_lag_seconds",
-        &|peer| seconds(peer.lag_ms),
+        "1 if the replication link to the peer is up",
+        "link_up",
+        &|peer| f64::from(u8::from(peer.link == LinkState::Up)),
     );
+    show("Replication lag behind the peer", "link_lag_seconds", &|peer| {
+        seconds(peer.lag_ms)
+    });
     show("Round-trip time to the peer", "link_rtt_seconds", &|peer| {
         peer.rtt_ms.unwrap_or(f64::NAN) / 1000.0
     });
@@ -185,13 +185,15 @@ fn show_links(page: &mut Page, context: &NodeContext) {
         &|peer| peer.backlog_changes as f64,
     );
     show(
-        "Changes of the peer not applied here",
+        "Changes from the peer that are not yet applied locally",
         "link_behind_changes",
         &|peer| peer.behind_changes as f64,
     );
-    let phi = "How improbable the peer's silence is, as 10^-phi; NaN while it was never heard";
+    let phi = "Phi accrual suspicion level, where 10^-phi is the probability of so long a heartbeat \
+         gap; NaN before the peer's first heartbeat";
     show(phi, "link_phi", &|peer| peer.phi.unwrap_or(f64::NAN));
-    let catch_up = "How long until the peer's changes are applied at the present pace; 0 when none is missing, NaN when unknown";
+    let catch_up =
+        "Estimated time to catch up with the peer at the current rate; 0 if caught up, NaN if unknown";
     show(
         catch_up,
         "link_catch_up_seconds",
@@ -209,33 +211,33 @@ fn show_batches(page: &mut Page, context: &NodeContext) {
     let sent = traffic
         .clone()
         .map(|(labels, traffic)| (labels, traffic.sent_bytes));
-    page.about("Bytes sent to the peer, with all that the transport adds")
+    page.about("Bytes sent to the peer, including transport overhead")
         .counters("link_sent_bytes", sent);
     let received = traffic.map(|(labels, traffic)| (labels, traffic.received_bytes));
-    page.about("Bytes received from the peer, with all that the transport adds")
+    page.about("Bytes received from the peer, including transport overhead")
         .counters("link_received_bytes", received);
     let differing = peers
         .clone()
         .map(|(labels, peer)| (labels, peer.differing_partitions()));
-    page.about("Partitions whose digests differ from the peer's at equal vectors: their data have diverged")
+    page.about("Diverged partitions, whose digests differ from the peer's at equal version vectors")
         .gauges("link_digest_mismatches", differing);
     let shipped = peers.map(|(labels, peer)| (labels, peer.shipped()));
     let plain = shipped
         .clone()
         .map(|(labels, shipped)| (labels, shipped.plain_bytes.get()));
-    page.about("Bytes of the batches sent, before compression")
+    page.about("Uncompressed bytes of the batches sent to the peer")
         .counters("link_batch_plain_bytes", plain);
     let changes = shipped
         .clone()
         .map(|(labels, shipped)| (labels, &shipped.changes));
-    page.about("Changes in one batch sent to the peer")
+    page.about("Changes per batch sent to the peer")
         .histograms("link_batch_changes", 1.0, changes);
     let bytes = shipped.map(|(labels, shipped)| (labels, &shipped.bytes));
-    page.about("Bytes of one batch sent to the peer, compressed")
+    page.about("Compressed bytes per batch sent to the peer")
         .histograms("link_batch_bytes", 1.0, bytes);
     let breaches = context.breaches.all();
     let breaches = breaches.map(|(breach, count)| (label("kind", breach.name()), count));
-    page.about("What nodes have tried that they may not, all of it refused")
+    page.about("Rejected protocol violations by other nodes")
         .counters("breaches", breaches);
 }
 
@@ -244,41 +246,43 @@ fn show_health(page: &mut Page, context: &NodeContext) {
     let report = context.health.look(context);
     let states =
         RegionState::ALL.map(|state| (label("state", state.name()), u8::from(state == report.state)));
-    page.about("1 for the state that the region is in, 0 for the others")
+    page.about("1 for the region's current state, 0 for all other states")
         .gauges("region_state", states);
-    page.about("Changes of the region's state since the node started")
+    page.about("Region state transitions since the node started")
         .counter("region_state_changes", report.changes);
-    page.about("Requests of low priority that were refused")
+    page.about("Low-priority requests rejected by load shedding")
         .counter("requests_shed", context.health.requests_shed());
-    page.about("How far this node's clock is ahead of the middle of all regions' clocks")
+    page.about("Offset of this node's clock from the median of all regions' clocks; positive if ahead")
         .gauge("clock_error_seconds", report.clock_error_ms as f64 / 1000.0);
     let waited_ms = report.commit.mean_ms.max(report.commit.oldest_ms);
-    page.about("What group commits of the last seconds took on average, or how long the oldest waits")
-        .gauge("commit_wait_seconds", seconds(waited_ms));
+    page.about(
+        "Mean duration of recent group commits or age of the oldest pending commit, whichever is greater",
+    )
+    .gauge("commit_wait_seconds", seconds(waited_ms));
 }
 
 fn show_repairs(page: &mut Page, context: &NodeContext) {
     let filling = context.filling().clone();
-    page.about("Partitions that lack data of other regions which no log brings any more")
+    page.about("Partitions that need a resync because log shipping cannot bring them up to date")
         .gauge("partitions_lacking", filling.missing);
-    page.about("Rows that other regions have given to partitions that lacked them")
+    page.about("Rows received from other regions during resync")
         .counter("filled_rows", filling.rows);
-    page.about("The same in bytes")
+    page.about("Bytes received from other regions during resync")
         .counter("filled_bytes", filling.bytes);
     let scrub = context.scrub().clone();
-    page.about("Rows that were read to find those that have changed without being written")
+    page.about("Rows checked for corruption by the scrubber")
         .counter("scrubbed_rows", scrub.rows);
-    page.about("Leaves of digests whose rows had changed without being written, and were repaired")
+    page.about("Digest leaves whose corrupt rows were repaired")
         .counter("repaired_leaves", scrub.repaired);
     let damaged = scrub.damaged.len() + context.partitions.differing_from_leaders().len();
-    page.about("Partitions with such rows that could not be repaired")
+    page.about("Partitions with corrupt rows that could not be repaired")
         .gauge("partitions_damaged", damaged);
 }
 
 /// What waits, what was not admitted, and which conflicts were settled.
 fn show_work(page: &mut Page, context: &NodeContext) {
     let admissions = &context.admissions;
-    page.about("Requests that are admitted and not finished")
+    page.about("Admitted requests in flight")
         .gauge("requests_under_way", admissions.under_way());
     let pools = admissions
         .pool_usage()
@@ -288,7 +292,7 @@ fn show_work(page: &mut Page, context: &NodeContext) {
     page.about("Reads that were sent to another replica because a replica was unreadable or stopped")
         .counter("read_failovers", context.read_failovers.get());
     let refused = NotAdmitted::ALL.map(|why| (label("reason", why.name()), admissions.refused(why)));
-    page.about("Requests that were not admitted")
+    page.about("Requests rejected by admission control")
         .counters("admission_refusals", refused);
     let conflicts = context.conflicts.all().map(|(resolved, count)| {
         let (policy, reason) = match resolved {
@@ -300,9 +304,9 @@ fn show_work(page: &mut Page, context: &NodeContext) {
         };
         (label("policy", policy) + &label("reason", reason), count)
     });
-    page.about("Versions that met a concurrent one, by how that was settled")
+    page.about("Conflicts between concurrent versions, by resolution")
         .counters("conflicts", conflicts);
-    page.about("Partitions that have failed and were started again")
+    page.about("Partition restarts after a failure")
         .counter("partition_restarts", context.failures.restarts());
 }
 
@@ -311,16 +315,18 @@ fn show_keys(page: &mut Page, context: &NodeContext) {
     let auth_key = context.access.rules.auth_key.as_ref();
     let good_for = auth_key.and_then(|_| context.keys_good_for());
     let good_for = good_for.map_or(f64::NAN, |left| left.as_secs_f64());
-    page.about("How long the keys of clients still count if no other region is heard any more; NaN for ever")
-        .gauge("keys_refused_after_seconds", good_for);
+    page.about(
+        "Time until access keys are rejected if all other regions become unreachable; NaN if unlimited",
+    )
+    .gauge("keys_refused_after_seconds", good_for);
 }
 
 fn show_audit(page: &mut Page, context: &NodeContext) {
     let log = context.audit.as_ref();
     let (dropped, failures) = log.map_or((0, 0), |log| (log.dropped(), log.failures()));
-    page.about("Lines that are not in the audit log, without those of refused requests")
+    page.about("Audit log lines dropped, excluding lines for rejected requests")
         .counter("audit_dropped_lines", dropped);
-    page.about("Times that the audit log could not be written, or had lost lines")
+    page.about("Times that the audit log could not be written or was found to have lost lines")
         .counter("audit_failures", failures);
 }
 
@@ -339,21 +345,21 @@ fn show_partitions(page: &mut Page, context: &NodeContext) {
             stamp = view.stamps.values().copied().fold(stamp, Ord::max);
         });
     }
-    page.about("Writes that wait until their partition begins them")
+    page.about("Writes queued across all partitions")
         .gauge("partition_waiting_writes", writes);
-    page.about("Writes that wait for the partition that has most of them")
+    page.about("Length of the longest partition write queue")
         .gauge("partition_waiting_writes_max", writes_max);
     page.about("Messages in the mailboxes of all partitions")
         .gauge("partition_waiting_messages", messages);
-    page.about("Entries ever put into the conflict ledger")
+    page.about("Total entries written to the conflict log")
         .gauge("ledger_entries_written", losers);
-    page.about("Remote commits that wait for what they depend on")
+    page.about("Remote commits buffered until their dependencies arrive")
         .gauge("held_commits", held);
-    page.about("Bytes that the partition logs hold")
+    page.about("Total size of the partition logs")
         .gauge("log_bytes", partitions.log_bytes());
     let now = context.clock.now().as_micros();
     let ahead = stamp.wall().as_micros().saturating_sub(now);
-    page.about("How far the highest stamp in use is ahead of this node's clock")
+    page.about("Time by which the highest HLC timestamp is ahead of this node's clock")
         .gauge("hlc_ahead_seconds", ahead as f64 / 1e6);
 }
 
@@ -361,7 +367,7 @@ fn show_partitions(page: &mut Page, context: &NodeContext) {
 fn show_quotas(page: &mut Page, context: &NodeContext) {
     let quotas = context.namespaces.quotas().into_iter();
     let ratios = quotas.map(|(namespace, quota)| quota.used_ratio(context.usage.in_region(&namespace)));
-    page.about("How much is used of the quota of which most is used, of records or bytes: 1 is all")
+    page.about("Highest utilization of any record or byte quota, where 1 is the limit")
         .gauge("quota_used_ratio", ratios.fold(0.0, f64::max));
 }
 
@@ -369,28 +375,28 @@ fn show_quotas(page: &mut Page, context: &NodeContext) {
 fn show_groups(page: &mut Page, context: &NodeContext) {
     let (region, own) = (overview(context), context.identity.node);
     let held = context.groups.held(context.identity.partitions.ids());
-    page.about("Partitions of which this node has a copy")
+    page.about("Partitions with a replica on this node")
         .gauge("partitions_held", held.len());
     let led = region.nodes.iter().find(|node| node.node == own);
     page.about("Partitions that this node leads in its region")
         .gauge("partitions_led", led.map_or(0, |node| node.partitions_led));
     let leaderless = region.leaderless.iter().map(|group| group.partitions.len());
-    page.about("Partitions that no node of the region leads, as far as this one knows")
+    page.about("Partitions with no leader known to this node")
         .gauge("partitions_leaderless", leaderless.sum::<usize>());
     let others = region.nodes.iter().filter(|node| node.node != own);
     let heard = others.filter(|node| node.reach == NodeReach::Up);
-    page.about("Other nodes of the region that this one hears")
+    page.about("Other nodes in the region that are reachable from this node")
         .gauge("nodes_reachable", heard.count());
     let counts = &context.groups.counts;
     page.about(
-        "Times that this node has begun to lead a partition; of all nodes together, changes of leader",
+        "Partition elections won by this node; the sum over all nodes is the number of leader changes",
     )
     .counter("elections_won", counts.elections_won.get());
-    page.about("Groups of partitions that have ended and were started again")
+    page.about("Restarts of Raft groups")
         .counter("group_restarts", counts.restarts.get());
-    page.about("Whole partitions that other nodes of the region got from this one")
+    page.about("Partition snapshots sent to other nodes in the region")
         .counter("snapshots_sent", counts.snapshots_sent.get());
-    page.about("Whole partitions that this node got from others of its region")
+    page.about("Partition snapshots received from other nodes in the region")
         .counter("snapshots_received", counts.snapshots_received.get());
     page.about("Replicas that diverged in a rollback and were dropped with unmerged changes")
         .counter("replicas_discarded", counts.discarded_replicas.get());
@@ -405,16 +411,15 @@ fn show_store(page: &mut Page, store: &RocksStore) {
         .gauge("storage_memtable_bytes", stats.memtable_bytes);
     page.about("Bytes in the block cache")
         .gauge("storage_block_cache_bytes", stats.block_cache_bytes);
-    page.about("Bytes that wait for compaction")
+    page.about("Bytes pending compaction")
         .gauge("storage_pending_compaction_bytes", stats.pending_compaction_bytes);
-    page.about("1 while the engine holds writes back")
+    page.about("1 while the storage engine has stopped writes")
         .gauge("storage_write_stopped", u8::from(stats.is_write_stopped));
     let stalls = [("delay", stats.write_delays), ("stop", stats.write_stops)];
-    page.about("Times that the engine has begun to hold writes back")
-        .counters(
-            "storage_stalls",
-            stalls.map(|(kind, count)| (label("kind", kind), count)),
-        );
+    page.about("Write stalls in the storage engine").counters(
+        "storage_stalls",
+        stalls.map(|(kind, count)| (label("kind", kind), count)),
+    );
 }
 
 fn timestamp(time: SystemTime) -> u64 {
@@ -425,17 +430,15 @@ fn timestamp(time: SystemTime) -> u64 {
 /// Where clients get plain HTTP nothing ends.
 fn show_https(page: &mut Page, https: Option<&HttpsCertificate>) {
     let expires = https.map_or(f64::NAN, |certificate| timestamp(certificate.expires()) as f64);
-    page.about(
-        "When the certificate that clients see expires, in seconds since 1970; NaN where they get plain HTTP",
-    )
-    .gauge("https_certificate_expiry_timestamp_seconds", expires);
+    page.about("Expiry of the HTTPS certificate as a Unix timestamp; NaN if HTTPS is disabled")
+        .gauge("https_certificate_expiry_timestamp_seconds", expires);
     let is_outdated = https.is_some_and(HttpsCertificate::is_outdated);
-    page.about("1 while the files of that certificate hold something that cannot be used")
+    page.about("1 if the HTTPS certificate files cannot be reloaded")
         .gauge("https_certificate_outdated", u8::from(is_outdated));
 }
 
 fn show_credentials(page: &mut Page, credentials: &Credentials) {
-    page.about("When the certificate of this node expires, in seconds since 1970")
+    page.about("Expiry of this node's certificate as a Unix timestamp")
         .gauge(
             "certificate_expiry_timestamp_seconds",
             timestamp(credentials.expires),
@@ -445,13 +448,11 @@ fn show_credentials(page: &mut Page, credentials: &Credentials) {
     let expiries = authorities
         .clone()
         .map(|(labels, authority)| (labels, timestamp(authority.expires)));
-    page.about("When an authority that this node trusts expires, in seconds since 1970")
+    page.about("Expiry of each trusted CA certificate as a Unix timestamp")
         .gauges("authority_expiry_timestamp_seconds", expiries);
     let connections = authorities.map(|(labels, authority)| (labels, authority.connections));
-    page.about("Connections whose other side has a certificate of the authority")
+    page.about("Connections whose peer certificate was issued by the CA")
         .gauges("authority_connections", connections);
-    page.about(
-        "Connections that were refused or closed, since the certificate of the other side was revoked",
-    )
-    .counter("revoked_connections", credentials.revoked_connections);
+    page.about("Connections rejected or closed because the peer certificate was revoked")
+        .counter("revoked_connections", credentials.revoked_connections);
 }

@@ -77,10 +77,10 @@ async fn slow_downloads_hold_up_nobody_who_begins_to_read() {
             .objects
             .open(&bucket, &key, &version, 0..version.size, &admission);
         let opened = timeout(TIMEOUT, Box::pin(opening)).await;
-        slow.push(opened.expect("there is a place").unwrap());
+        slow.push(opened.expect("a read permit is available").unwrap());
     }
     let read = timeout(TIMEOUT, site.read("a", &version, 0..5)).await;
-    assert!(read.expect("there is a place").unwrap() == bytes[..5]);
+    assert!(read.expect("a read permit is available").unwrap() == bytes[..5]);
 }
 
 #[tokio::test(start_paused = true)]
@@ -106,12 +106,12 @@ async fn what_a_client_sends_is_never_taken_for_a_manifest() {
 async fn a_body_that_breaks_off_stores_no_object() {
     let site = Site::alone().await;
     let admission = site.node.region().admit(0, None).unwrap();
-    let body = stream::iter([Ok(content("a", CHUNK_BYTES_MAX)), Err("the client is gone")]);
+    let body = stream::iter([Ok(content("a", CHUNK_BYTES_MAX)), Err("client disconnected")]);
     let (bucket, key) = (photos(), key("a"));
     let to = destination(&bucket, &key);
     let storing = site.objects.store(&to, None, body, |_| {}, &admission);
     let failure = Box::pin(storing).await.err();
-    assert!(matches!(failure, Some(StoreFailure::Body("the client is gone"))));
+    assert!(matches!(failure, Some(StoreFailure::Body("client disconnected"))));
 }
 
 #[tokio::test(start_paused = true)]

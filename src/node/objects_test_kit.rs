@@ -95,7 +95,7 @@ pub(super) fn version_of(stored: &Stored) -> ObjectVersion {
 pub(super) async fn until(is_so: impl AsyncFn() -> bool) {
     let deadline = Instant::now() + TIMEOUT;
     while !is_so().await {
-        assert!(Instant::now() < deadline, "it takes too long");
+        assert!(Instant::now() < deadline, "timed out waiting for the condition");
         sleep(Duration::from_millis(20)).await;
     }
 }

@@ -66,5 +66,5 @@ pub(super) async fn open_store(
             identity,
         })
     });
-    part("opening the store", opened.await)?
+    part("the store", opened.await)?
 }

@@ -20,7 +20,7 @@ pub(super) fn connection_limits(cluster: &ClusterConfig, nodes: usize) -> Connec
     let files = match setrlimit(Resource::Nofile, raised) {
         Ok(()) => limit.maximum,
         Err(error) => {
-            tracing::warn!(%error, "the limit of open files could not be raised");
+            tracing::warn!(%error, "failed to raise the open file limit");
             limit.current
         }
     };
@@ -33,7 +33,7 @@ pub(super) fn connection_limits(cluster: &ClusterConfig, nodes: usize) -> Connec
         tracing::info!(
             connections = limits.all,
             max_connections = http.max_connections,
-            "there are fewer HTTP connections than configured: the system lets this process open few files (ulimit -n)"
+            "the open file limit allows fewer HTTP connections than configured: raise it with ulimit -n"
         );
     }
     ConnectionLimits {

@@ -29,9 +29,9 @@ const TRACES_PATH: &str = "/v1/traces";
 /// Why spans cannot be exported.
 #[derive(Debug, thiserror::Error)]
 pub enum OtlpError {
-    #[error("the collector cannot be trusted")]
+    #[error("failed to load the CA certificates for the trace collector")]
     Trust(#[from] TrustError),
-    #[error("traces cannot be exported")]
+    #[error("failed to create the trace exporter")]
     Exporter(#[from] opentelemetry_otlp::ExporterBuildError),
 }
 
@@ -67,7 +67,7 @@ impl OtlpSink {
     /// Sends what is left, and nothing more. Waits for the collector for some seconds at most: not for a thread of the runtime.
     pub fn finish(&self) {
         if let Err(error) = self.processor.shutdown() {
-            tracing::warn!(%error, "the last spans were not exported");
+            tracing::warn!(%error, "failed to export the remaining spans");
         }
     }
 }

@@ -179,7 +179,7 @@ impl World {
             states.windows(2).all(|pair| pair[0] == pair[1])
         };
         while !self.config.partitions.ids().all(is_same) {
-            assert!(Instant::now() < deadline, "the nodes do not converge");
+            assert!(Instant::now() < deadline, "the nodes did not converge");
             sleep(Duration::from_millis(20)).await;
         }
     }
@@ -189,7 +189,7 @@ impl World {
         let deadline = Instant::now() + TIMEOUT;
         let leads = |node: &Assembly| node.context().groups.leads_by_lease(REGION_GROUP);
         while !self.nodes.iter().any(leads) {
-            assert!(Instant::now() < deadline, "nobody has a lease");
+            assert!(Instant::now() < deadline, "no node holds the lease");
             sleep(Duration::from_millis(20)).await;
         }
     }
@@ -226,7 +226,11 @@ impl World {
                 let answer = self.get(at, level, &path).await.expect(200);
                 assert_eq!(answer.header("atoll-consistency"), level);
                 assert!(!answer.header("atoll-session").is_empty());
-                assert_eq!(answer.header("atoll-leader"), "", "it is of all partitions");
+                assert_eq!(
+                    answer.header("atoll-leader"),
+                    "",
+                    "a listing has no single leader"
+                );
                 let page = answer.json();
                 let keys = page["keys"].as_array().unwrap();
                 assert!(keys.len() <= limit);
@@ -236,7 +240,7 @@ impl World {
                     None => break,
                 }
             }
-            assert_eq!(found, expected, "{level} at {at} by {limit}");
+            assert_eq!(found, expected, "{level} on node {at} with limit {limit}");
         }
     }
 
@@ -299,7 +303,7 @@ async fn a_node_that_holds_nothing_answers_everything() {
     assert_eq!(problem["current_etag"], answer.header("etag"));
     let missing = world.get(3, "local_quorum", "/v1/data/shop/registers/none").await;
     for answer in [answer, missing.expect(404)] {
-        assert_ne!(answer.header("atoll-leader"), "n4", "it leads nothing");
+        assert_ne!(answer.header("atoll-leader"), "n4", "n4 is drained");
         assert!(!answer.header("atoll-leader").is_empty());
     }
     let answer = world.done(3, "HEAD /v1/data/shop/registers/r05", "").await;
@@ -445,7 +449,7 @@ async fn a_partition_that_nobody_holds_is_named() {
     let leads = |at: &usize| world.context(*at).groups.leads(PartitionId(5));
     let at = (0..3).find(|at| !leads(at)).unwrap();
     let hurried = world.ask(at, &target, &[("atoll-timeout-ms", "300")], "").await;
-    says(&hurried, 504, "partition 5, which this node does not hold");
+    says(&hurried, 504, "this node does not hold or lead partition 5");
     // Who is asked by another node asks nobody else.
     let keys = Query::Keys {
         namespace: shop.clone(),

@@ -106,7 +106,7 @@ where
 
 fn unavailable() -> Response {
     Problem::unavailable(
-        "this node goes over to another configuration: nothing was done; try again in a second",
+        "this node is reloading its configuration: nothing was changed; try again in a second",
     )
     .with("committed_locally", false.into())
     .with_header(header::RETRY_AFTER, HeaderValue::from_static("1"))

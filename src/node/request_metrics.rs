@@ -77,10 +77,10 @@ impl RequestTable {
                 (format!("{labels}{status}"), count)
             })
         });
-        page.about("HTTP requests answered")
+        page.about("Completed HTTP requests")
             .counters("requests", answered);
         let latencies = self.kinds().map(|(labels, kind)| (labels, &kind.latency));
-        page.about("Time to answer an HTTP request")
+        page.about("HTTP request latency")
             .histograms("request_seconds", 1e6, latencies);
     }
 }

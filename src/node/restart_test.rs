@@ -30,7 +30,7 @@ struct Fatal;
 
 impl Receipts for Fatal {
     fn applied(&self, _partition: PartitionId, _vector: VersionVector) {
-        panic!("a bug of this partition");
+        panic!("injected partition panic");
     }
 
     fn rewind(
@@ -40,7 +40,7 @@ impl Receipts for Fatal {
         _reason: RewindReason,
         _detail: String,
     ) {
-        panic!("a bug of this partition");
+        panic!("injected partition panic");
     }
 }
 
@@ -136,7 +136,7 @@ async fn a_partition_that_fails_goes_on_with_what_is_stored_and_the_others_notic
     put_until_made(&assembly, "a").await;
     let context = Arc::clone(assembly.context());
     for failures in 1..=limits::PARTITION_FAILURES_MAX {
-        let stopped_before = Some("the actor before found what it could not apply".to_owned());
+        let stopped_before = Some("the previous actor failed to apply an entry".to_owned());
         context
             .partitions
             .update(handle.partition(), |view| view.stopped = stopped_before);
@@ -178,7 +178,7 @@ async fn a_bug_that_shows_in_the_task_of_a_client_fails_the_partition_and_not_th
     let (broken, is_due) = (partition(&assembly, "a").partition(), AtomicBool::new(true));
     context.partitions.subscribe(Box::new(move |partition| {
         let fails = partition == broken && is_due.swap(false, Ordering::Relaxed);
-        assert!(!fails, "a bug of this partition");
+        assert!(!fails, "injected partition panic");
     }));
     // Nothing is there, so nothing has to be written: all of it is done in the client's task.
     assert_eq!(call(&assembly, "DELETE", "a").await.0, StatusCode::NO_CONTENT);
@@ -205,7 +205,7 @@ async fn a_partition_that_fails_after_a_write_of_unknown_outcome_is_loaded_only_
     let context = assembly.context();
     let own = context.name.replica();
     let seq = context.partitions.view(handle.partition()).vector.get(&own);
-    assert_eq!(seq, 2, "the seq of the write that had landed was given out again");
+    assert_eq!(seq, 2, "the sequence number of the persisted write was reused");
 }
 
 /// Panics when it is to recover for the first time.
@@ -238,7 +238,7 @@ impl Store for Fragile {
     fn recover(&self) -> Result<u64, StoreError> {
         assert!(
             self.has_panicked.swap(true, Ordering::Relaxed),
-            "a bug of the store"
+            "injected store panic"
         );
         self.inner.recover()
     }

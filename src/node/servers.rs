@@ -34,7 +34,7 @@ impl Listeners {
 
     /// Where HTTP is served.
     pub(super) fn http_address(&self) -> Result<SocketAddr, StartError> {
-        part("the HTTP surface", self.http.local_addr())
+        part("the HTTP listener", self.http.local_addr())
     }
 
     /// How many connections each may have, where so many nodes share the files of this process.
@@ -103,7 +103,10 @@ pub(super) async fn resolve(address: &HostPort) -> Result<SocketAddr, StartError
     };
     let mut found = tokio::net::lookup_host(&text).await.map_err(not_found)?;
     found.next().ok_or_else(|| {
-        let source = std::io::Error::new(std::io::ErrorKind::NotFound, "the name has no address");
+        let source = std::io::Error::new(
+            std::io::ErrorKind::NotFound,
+            "the host name resolved to no addresses",
+        );
         StartError::Resolve {
             address: text.clone(),
             source,

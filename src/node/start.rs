@@ -200,7 +200,7 @@ impl Node {
             .audit
             .note(now, call, if result.is_ok() { 200 } else { 400 });
         if let Err(error) = result {
-            tracing::error!(node = %self.id(), error = %error_chain(&error), "the files of this node cannot be put into force");
+            tracing::error!(node = %self.id(), error = %error_chain(&error), "failed to reload the configuration");
         }
     }
 
@@ -321,7 +321,7 @@ async fn finish_requests(assembly: &Assembly, node: NodeId, deadline: tokio::tim
     }
     let unfinished = assembly.requests_under_way();
     if unfinished > 0 {
-        tracing::warn!(%node, unfinished, "requests were not finished within shutdown_grace_ms");
+        tracing::warn!(%node, unfinished, "requests did not finish within shutdown_grace_ms");
     }
 }
 

@@ -29,23 +29,25 @@ pub enum StartError {
     Store(#[from] StoreError),
     #[error(transparent)]
     Identity(#[from] IdentityError),
-    #[error("reading the data folder failed")]
+    #[error("failed to read the data directory")]
     Read(#[from] ReadError),
     /// The region was bootstrapped without this node, or otherwise than the configuration has it.
     #[error(transparent)]
     Bootstrap(#[from] BootstrapRegionError),
     /// The configuration lacks most of the nodes that agree in this region.
     #[error(
-        "this region agrees with {}, which regions.toml does not have: put them back, and take them out when `atoll node remove` has removed them", .nodes.join(", ")
+        "regions.toml is missing voting members of this region ({}): add them back, and delete \
+         them only after `atoll node remove` has completed", .nodes.join(", ")
     )]
     MembersMissing { nodes: Vec<String> },
     /// The region has one node, which does not have what other regions have yet.
     #[error(
-        "this region has not got all its data from the other regions yet: start it with one node in regions.toml, and give it more when `atoll status` says that it is healthy"
+        "this region has not finished its resync from the other regions: start it with one node \
+         in regions.toml, and add nodes once `atoll status` reports it as healthy"
     )]
     NotFilled,
     /// A snapshot was being installed when this node stopped, or a copy was being given up, and that cannot be finished now.
-    #[error("finishing the change of a whole partition in the data folder failed")]
+    #[error("failed to complete an interrupted snapshot install or replica removal in the data directory")]
     Snapshot(#[from] SnapshotError),
     #[error(transparent)]
     Quic(#[from] BindError),
@@ -72,7 +74,9 @@ pub enum StartError {
     AuthKey(#[from] AuthKeyError),
     /// Nobody has said what strangers may do, and they reach it.
     #[error(
-        "node {node} would let everybody do everything who reaches {address}: make a secret for the cluster with `atoll key init --dir {folder}`, which all its nodes must have, and start again; or say in regions.toml what may be done without a key, as by [auth] anonymous = \"reader\"",
+        "node {node} would give admin access to anyone who can reach {address}: create a cluster \
+         secret with `atoll key init --dir {folder}`, copy it to every node and restart; or allow \
+         anonymous access in regions.toml, for example with [auth] anonymous = \"reader\"",
         folder = .folder.display()
     )]
     OpenToAll {
@@ -80,7 +84,7 @@ pub enum StartError {
         address: HostPort,
         folder: PathBuf,
     },
-    #[error("starting {what} failed: {detail}")]
+    #[error("failed to start {what}: {detail}")]
     Part { what: String, detail: String },
 }
 

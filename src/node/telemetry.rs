@@ -57,7 +57,7 @@ pub fn init_telemetry(as_json: bool) -> Logs {
         tracing::warn!(
             value = chosen,
             error,
-            "RUST_LOG cannot be read, so the default holds"
+            "invalid RUST_LOG, using the default filter"
         );
     }
     Logs { _writing: writing }

@@ -165,7 +165,7 @@ impl Scene {
                 let told = told.clone();
                 // Some streams are opened long before anything is said on them.
                 tokio::spawn(async move {
-                    if let Ok(asked) = next(stream.receiver.as_mut(), "a question").await {
+                    if let Ok(asked) = next(stream.receiver.as_mut(), "a request").await {
                         let _ = told.send((asked, stream));
                     }
                 });
@@ -198,7 +198,7 @@ impl Dialled {
     /// Waits until the node asks so.
     async fn asks(&mut self, name: &str) -> (Message, Stream) {
         loop {
-            let (asked, stream) = self.questions.recv().await.expect("the connection stands");
+            let (asked, stream) = self.questions.recv().await.expect("the connection is open");
             if asked.name() == name {
                 return (asked, stream);
             }
@@ -241,13 +241,13 @@ async fn a_thief_sends_changes_of_its_own_region_and_the_present_only() {
         seq: 1,
     }]);
     for (refused, words) in [
-        (commit(dot("ap", 1)), "eu has sent changes of ap@1"),
-        (commit(dot("us", 1)), "eu has sent changes of us@1"),
+        (commit(dot("ap", 1)), "eu sent unsolicited changes from ap@1"),
+        (commit(dot("us", 1)), "eu sent unsolicited changes from us@1"),
         (later, "days ahead"),
         (seen_later, "days ahead"),
     ] {
         let Message::Rewind(Rewind { detail, .. }) = session.ship(refused).await else {
-            panic!("it must be refused: {words}");
+            panic!("expected a rejection: {words}");
         };
         assert!(detail.contains(words), "{detail}");
     }
@@ -364,11 +364,17 @@ async fn a_thief_is_neither_a_node_nor_an_operator_of_another_region() {
         body: GroupRequest::Members.encode(),
     };
     let mut requests = open(connection, &Message::Requests(vec![members])).await.unwrap();
-    let answered = within(next(requests.receiver.as_mut(), "answers")).await;
+    let answered = within(next(requests.receiver.as_mut(), "responses")).await;
     let Message::Answers(answers) = answered.unwrap() else {
-        panic!("something else than answers");
+        panic!("expected a batch of responses");
     };
-    assert!(answers[0].result.as_ref().unwrap_err().contains("not asked so"));
+    assert!(
+        answers[0]
+            .result
+            .as_ref()
+            .unwrap_err()
+            .contains("not supported between regions")
+    );
 
     let ledger = Query::Conflicts {
         namespace: None,
@@ -385,16 +391,20 @@ async fn a_thief_is_neither_a_node_nor_an_operator_of_another_region() {
         let answer = question::ask(connection, request, Duration::from_secs(60)).await;
         let response: Response = decode_answer(&answer.unwrap()).unwrap();
         let refusal = response.result.unwrap_err().to_string();
-        assert!(refusal.contains("nothing was done"), "{refusal}");
+        assert!(refusal.contains("nothing was changed"), "{refusal}");
     }
     assert_eq!(scene.breaches(Breach::Administration), 2);
 
     let _bootstrap = open(connection, &Message::AskBootstrap).await;
-    session.ends_saying("broken protocol: ask-bootstrap").await;
+    session
+        .ends_saying("protocol violation: expected a lane or a query, got ask-bootstrap")
+        .await;
     session = scene.dial().await;
     let heartbeat = Message::NodeHeartbeat(Arc::new(NodeHeartbeat::default()));
     session.control.sender.send(heartbeat.encode()).await.unwrap();
-    session.ends_saying("broken protocol: node-heartbeat").await;
+    session
+        .ends_saying("protocol violation: expected a heartbeat, got node-heartbeat")
+        .await;
 }
 
 /// What a node answers to somebody with the certificate of `n3` who stands for election as `n2`; none where the real `n3` has come between.
@@ -416,7 +426,7 @@ async fn stand_as_another(thief: &QuicNetwork, target: &DialTarget) -> Option<St
     };
     let request = Message::Requests(vec![request]);
     let mut requests = open(connection.as_ref(), &request).await.ok()?;
-    match next(requests.receiver.as_mut(), "answers").await.ok()? {
+    match next(requests.receiver.as_mut(), "responses").await.ok()? {
         Message::Answers(answers) => answers[0].result.clone().err(),
         other => panic!("{other:?}"),
     }
@@ -440,6 +450,6 @@ async fn a_thief_in_a_region_stands_for_election_for_nobody_else() {
         }
     })
     .await;
-    assert!(refused.contains("it speaks as n2@7"), "{refused}");
+    assert!(refused.contains("it claims to be n2@7"), "{refused}");
     world.stop().await;
 }

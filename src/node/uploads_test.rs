@@ -75,7 +75,7 @@ async fn an_upload_goes_on_and_is_completed_in_any_region() {
     refused(&lost, 503, "ServiceUnavailable");
     let message = texts(&lost, "Message")[0];
     assert!(
-        message.contains("us, which has the records of the upload"),
+        message.contains("us, which owns the multipart upload"),
         "{message}"
     );
     stop(sites).await;
@@ -188,7 +188,10 @@ async fn an_upload_that_nobody_finishes_is_ended_by_the_region_in_which_it_was_b
     };
     until(async || is_listed().await).await;
     look_after(us).await;
-    assert!(is_listed().await, "the home of the bucket leaves it alone");
+    assert!(
+        is_listed().await,
+        "the bucket's home region must not expire the upload"
+    );
     until(async || {
         for site in eu {
             look_after(site).await;

@@ -56,10 +56,10 @@ pub struct VerifyReport {
 #[derive(Debug, thiserror::Error)]
 pub enum VerifyError {
     /// There is no folder.
-    #[error("there is no data folder at {0}; name the folder that `serve --data` was given")]
+    #[error("no data directory found at {0}; specify the directory that was passed to `serve --data`")]
     Missing(PathBuf),
     /// The folder was never used by a node.
-    #[error("{0} is not a data folder of a node: it has no identity")]
+    #[error("{0} is not a node's data directory: it has no identity")]
     NoIdentity(PathBuf),
     /// It cannot be opened or read.
     #[error(transparent)]
@@ -68,7 +68,7 @@ pub enum VerifyError {
     #[error(transparent)]
     Identity(#[from] IdentityError),
     /// A partition cannot be loaded.
-    #[error("loading partition {0} failed")]
+    #[error("failed to load partition {0}")]
     Load(PartitionId, #[source] LoadError),
     /// A copy that the node has given up cannot be removed.
     #[error(transparent)]
@@ -100,7 +100,7 @@ pub fn verify(
     if let Some(tail) = opened.truncated_tail {
         let file = tail.file.display();
         report.find(format!(
-            "{file} had an incomplete end of {} bytes, which was dropped",
+            "{file} ended with an incomplete record of {} bytes, which was dropped",
             tail.bytes
         ));
     }
@@ -131,7 +131,7 @@ impl VerifyReport {
         // `<`: one place is kept for saying that there are more.
         match self.findings.len() {
             len if len < FINDINGS_MAX => self.findings.push(finding),
-            FINDINGS_MAX => self.findings.push("and more, which are not listed".to_owned()),
+            FINDINGS_MAX => self.findings.push("further findings omitted".to_owned()),
             _ => {}
         }
     }
@@ -175,14 +175,15 @@ fn verify_partition(
     if computed != loaded.digest {
         let leaves = computed.differing_leaves(&loaded.digest).count();
         report.find(format!(
-            "partition {partition}: the digest of its rows is {}, {} is recorded ({leaves} leaves differ)",
+            "partition {partition}: the digest of its rows is {}, but {} is recorded ({leaves} \
+             leaves differ)",
             computed.root(),
             loaded.digest.root()
         ));
     }
     if usage != loaded.usage {
         report.find(format!(
-            "partition {partition}: its namespaces take {usage:?}, {:?} is recorded",
+            "partition {partition}: namespace usage is {usage:?}, but {:?} is recorded",
             loaded.usage
         ));
     }
@@ -237,14 +238,14 @@ impl RowScan<'_> {
             let reference = ReferenceKey::of_row(&chunk, encoded_key);
             if self.store.get(Family::References, &reference)?.is_none() {
                 self.report.find(format!(
-                    "nothing says that the row of {:?} needs chunk {chunk}",
+                    "row {:?} has no reference index entry for chunk {chunk}",
                     key.row
                 ));
             }
         }
         if values::encode_row(&row) != bytes {
             self.report
-                .find(format!("the row of {:?} is not in canonical form", key.row));
+                .find(format!("row {:?} is not in canonical form", key.row));
         }
         if self.open.as_ref().is_none_or(|open| open.id != key.row.record) {
             self.close_record()?;
@@ -276,7 +277,7 @@ impl RowScan<'_> {
         let stored = stored.map(|bytes| values::decode_summary(&bytes)).transpose();
         if stored.as_ref().ok() != Some(&open.summary) {
             self.report.find(format!(
-                "the listing index is wrong about {}: {stored:?}, its rows say {:?}",
+                "the listing index entry for {} is {stored:?}, but its rows yield {:?}",
                 open.id, open.summary
             ));
         }
@@ -330,7 +331,8 @@ fn verify_outcomes(
     }
     if unreadable > 0 || missing > 0 {
         report.find(format!(
-            "partition {partition}: of the remembered outcomes {unreadable} cannot be read and {missing} never expire"
+            "partition {partition}: {unreadable} idempotency records cannot be read and \
+             {missing} never expire"
         ));
     }
     for (holder, records) in records {
@@ -339,7 +341,8 @@ fn verify_outcomes(
         if counted.as_ref().ok() != Some(&records) {
             let whose = holder.map_or_else(String::new, |holder| format!(" for {holder}"));
             report.find(format!(
-                "partition {partition}: {records} outcomes are remembered{whose}, counted are {counted:?}"
+                "partition {partition}: found {records} idempotency records{whose}, but the \
+                 recorded count is {counted:?}"
             ));
         }
     }
@@ -360,7 +363,7 @@ fn verify_log(
         match LogKey::decode(key) {
             Ok(key) if key.index == expected => {}
             Ok(key) => report.find(format!(
-                "partition {partition}: log entry {} where {expected} was due",
+                "partition {partition}: found log entry {}, expected {expected}",
                 key.index
             )),
             Err(error) => report.find(format!("partition {partition}: {error}")),
@@ -375,7 +378,8 @@ fn verify_log(
     })?;
     if expected != applied_index.next() {
         report.find(format!(
-            "partition {partition}: the log ends before entry {expected}, {applied_index} is recorded"
+            "partition {partition}: the log ends before entry {expected}, but the applied index \
+             is {applied_index}"
         ));
     }
     Ok(())
@@ -389,7 +393,7 @@ fn verify_names_count(store: &dyn Store, report: &mut VerifyReport) -> Result<()
     })?;
     if names != report.records {
         report.find(format!(
-            "the listing index has {names} entries, the rows make {}",
+            "the listing index has {names} entries, but the rows yield {}",
             report.records
         ));
     }
@@ -409,7 +413,7 @@ fn verify_references_count(store: &dyn Store, report: &mut VerifyReport) -> Resu
     })?;
     if references != report.references {
         report.find(format!(
-            "the index of references to chunks has {references} entries of rows, the rows make {}",
+            "the chunk reference index has {references} row entries, but the rows yield {}",
             report.references
         ));
     }

@@ -24,7 +24,8 @@ const CLUSTER_TIMEOUT: Duration = Duration::from_millis(limits::REQUEST_TIMEOUT_
 
 pub(super) fn chunks_unavailable() -> RegionError {
     RegionError::unavailable(
-        "the bytes of the object have not come to this region yet, and no node that can be reached has them: try again later, or ask the region in which it was written",
+        "the object data has not arrived in this region yet, and no reachable node has it: try \
+         again later, or read from the region where the object was written",
     )
 }
 

@@ -203,7 +203,9 @@ impl Objects {
         let chunks = chunks.map_err(|error| error.to_string())?;
         let waiting = self.wait_for_regions(partition, &chunks);
         timeout_at(deadline, waiting).await.map_err(|_| {
-            "the object is durable in this region and goes to all others, but a majority has not got its bytes in time".to_owned()
+            "the object is durable in this region and will replicate to all other regions, but \
+             its data did not reach a majority in time"
+                .to_owned()
         })
     }
 

@@ -39,10 +39,10 @@ impl Objects {
             match self.collect_once(now).await {
                 Ok(0) => {}
                 Ok(removed) => {
-                    tracing::info!(%region, removed, "removed chunks of objects that nobody needs");
+                    tracing::info!(%region, removed, "removed unreferenced chunks");
                 }
                 Err(error) => {
-                    tracing::warn!(%region, %error, "chunks of objects that nobody needs cannot be removed; trying again");
+                    tracing::warn!(%region, %error, "failed to remove unreferenced chunks; retrying");
                 }
             }
         }
@@ -84,13 +84,14 @@ impl Objects {
                     after = page.next;
                     let damaged = page.ids.len();
                     if damaged > 0 {
-                        tracing::error!(region = %context.identity.region, damaged, "chunks of objects are not what was written: the disk or a program has changed them; getting them from other nodes");
+                        tracing::error!(region = %context.identity.region, damaged, "found chunks corrupted by the disk or another process; fetching \
+                             them from other nodes");
                         context.missing_chunks().damaged += damaged as u64;
                         context.new_references.note(page.ids);
                     }
                 }
                 Err(error) => {
-                    tracing::warn!(region = %context.identity.region, %error, "chunks of objects cannot be read again; trying later");
+                    tracing::warn!(region = %context.identity.region, %error, "failed to scrub chunks; retrying later");
                 }
             }
             let portions = chunks.usage().bytes / SCRUBBED_BYTES + 1;

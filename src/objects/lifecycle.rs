@@ -139,7 +139,7 @@ impl Objects {
                 Ok(has_more) => has_more,
                 Err(_) if context.admissions.is_stopping() => return,
                 Err(error) => {
-                    tracing::warn!(%region, bucket = %walk.bucket, %error, "the lifecycle rules of a bucket cannot be carried out; trying again in an hour");
+                    tracing::warn!(%region, bucket = %walk.bucket, %error, "failed to apply the bucket's lifecycle rules; retrying in an hour");
                     false
                 }
             };
@@ -147,7 +147,7 @@ impl Objects {
                 walks.push_back(walk);
             } else if walk.ended.iter().any(|count| *count > 0) {
                 let [objects, old_versions, delete_markers, uploads] = walk.ended;
-                tracing::info!(%region, bucket = %walk.bucket, objects, old_versions, delete_markers, uploads, "ended what was over in a bucket");
+                tracing::info!(%region, bucket = %walk.bucket, objects, old_versions, delete_markers, uploads, "applied lifecycle expirations to the bucket");
             }
             // As long as it has worked: others get at least half.
             sleep(context.clock.tick().after(begun)).await;
@@ -170,7 +170,7 @@ impl Objects {
         let settings = known.bucket.clone().unwrap_or_default();
         let rules = match settings.documents.get(bucket::LIFECYCLE) {
             Some(rules) => {
-                let unreadable = || RegionError::Internal("they cannot be read".to_owned());
+                let unreadable = || RegionError::Internal("failed to parse the lifecycle rules".to_owned());
                 read(rules).ok_or_else(unreadable)?
             }
             None => Vec::new(),

@@ -59,14 +59,14 @@ impl Objects {
     /// Does what nobody asks for, for ever. All chunks are read once in each `scrub_interval`, if that is not too much for the disk.
     pub(crate) async fn tend(self, scrub_interval: Duration, read_rules: ReadRules) {
         tokio::join!(
-            keep_going("getting missing chunks", || Box::pin(self.pull())),
+            keep_going("fetching missing chunks", || Box::pin(self.pull())),
             keep_going("removing unused chunks", || Box::pin(self.collect_garbage())),
             keep_going("enforcing chunk budgets", || Box::pin(self.sweep_on_request())),
-            keep_going("ending objects", || Box::pin(self.tend_lifecycles(read_rules))),
+            keep_going("expiring objects", || Box::pin(self.tend_lifecycles(read_rules))),
             keep_going("aborting uploads", || Box::pin(
                 self.abort_orphaned_uploads(read_rules)
             )),
-            keep_going("reading chunks again", || Box::pin(self.scrub(scrub_interval)))
+            keep_going("scrubbing chunks", || Box::pin(self.scrub(scrub_interval)))
         );
     }
 

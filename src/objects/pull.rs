@@ -42,7 +42,7 @@ impl Objects {
             };
             let news = timeout(wait, context.new_references.next()).await;
             if let Err(error) = self.get_missing(news.ok(), room.is_ok()).await {
-                tracing::warn!(region = %context.identity.region, %error, "chunks of objects that are missing cannot be looked for; trying again");
+                tracing::warn!(region = %context.identity.region, %error, "failed to scan for missing chunks; retrying");
                 context.missing_chunks().begin_search();
                 sleep(TROUBLE).await;
             }
@@ -119,7 +119,7 @@ impl Objects {
                 let chunks = match self.region.get_chunks(&source, &asked).await {
                     Ok(chunks) => chunks,
                     Err(error) => {
-                        tracing::debug!(%partition, %error, "a node that was asked for chunks has not given them");
+                        tracing::debug!(%partition, %error, "failed to fetch chunks from a node");
                         break;
                     }
                 };
@@ -133,7 +133,7 @@ impl Objects {
                     match self.region.keep_chunk(chunk).await {
                         Ok(_) => context.missing_chunks().note_pulled(&id, len),
                         Err(error) => {
-                            tracing::warn!(region = %context.identity.region, %error, "a chunk of an object that was missing cannot be stored; trying again");
+                            tracing::warn!(region = %context.identity.region, %error, "failed to store a fetched chunk; retrying");
                             self.give_up(&[id]);
                         }
                     }
@@ -188,7 +188,7 @@ region = [{ id = 'us', node = [{ id = 'us-1', http = 'a:1', quic = 'a:2' }] }]
         let node = start(&cluster, "us-1", ports_on(&Arc::default()), surface()).await;
         sleep(Duration::from_secs(1)).await;
         let next_due = || node.context().missing_chunks().next_due();
-        assert_eq!(next_due(), None, "the first search has ended");
+        assert_eq!(next_due(), None, "the initial scan has finished");
         let objects = Objects::new(Arc::clone(node.region()), &cluster.objects);
         assert!(Box::pin(objects.pull()).now_or_never().is_none());
         assert!(next_due().is_some());

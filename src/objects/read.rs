@@ -224,7 +224,11 @@ impl Objects {
         manifest: ChunkId,
     ) -> Result<Vec<ChunkRef>, RegionError> {
         let bytes = self.chunk(partition, manifest).await?;
-        let wrong = || RegionError::Internal(format!("the object names {manifest}, which is no manifest"));
+        let wrong = || {
+            RegionError::Internal(format!(
+                "the object references {manifest}, which is not a valid manifest"
+            ))
+        };
         manifest::decode(&bytes).ok_or_else(wrong)
     }
 
@@ -245,7 +249,10 @@ impl Objects {
             }
         };
         if bytes.len() as u64 != u64::from(chunk.len) {
-            let wrong = format!("chunk {} has another length than the object says", chunk.id);
+            let wrong = format!(
+                "the length of chunk {} does not match the object's metadata",
+                chunk.id
+            );
             return Err(RegionError::Internal(wrong));
         }
         Ok(Bytes::from_owner(Counted {
@@ -290,7 +297,7 @@ async fn fetch_from_others(
         let chunk = match region.get_chunks(&source, &[id]).await {
             Ok(chunks) => chunks.into_iter().next().flatten(),
             Err(error) => {
-                tracing::debug!(%partition, %error, "a node that was asked for a chunk has not given it");
+                tracing::debug!(%partition, %error, "failed to fetch a chunk from a node");
                 None
             }
         };
@@ -298,7 +305,7 @@ async fn fetch_from_others(
         if region.context().groups.holds(partition)
             && let Err(error) = region.keep_chunk(chunk.clone()).await
         {
-            tracing::debug!(%partition, %error, "a chunk that was read elsewhere cannot be kept");
+            tracing::debug!(%partition, %error, "failed to store a chunk fetched for a read");
         }
         return Ok(chunk.bytes().clone());
     }

@@ -221,8 +221,9 @@ impl Objects {
                     "bucket"
                 };
                 return Err(RegionError::QuotaUsedUp(format!(
-                    "the upload does not fit the quota of the {whose} in this region ({used} of {quota} bytes are \
-                     used), so nothing was stored; delete objects or ask an admin to raise the quota"
+                    "the upload does not fit the quota of the {whose} in this region ({used} of \
+                     {quota} bytes are used), so nothing was stored; delete objects or have an \
+                     admin raise the quota"
                 )));
             }
             let others = table.get(holder).map_or(0, |all| all.growth) - reservation.own.growth;

@@ -310,7 +310,7 @@ impl<'a> Upload<'a> {
         if self.storing.len() == limits::UPLOAD_CHUNKS_MAX {
             self.settle_first().await?;
         }
-        let len = u32::try_from(bytes.len()).expect("a chunk has a megabyte at most");
+        let len = u32::try_from(bytes.len()).expect("a chunk is at most 1 MiB");
         let place = self.admission.acquire(Queue::StoredChunks).await;
         let chunk = self.pinned(bytes);
         let stored = self.objects.region.store_chunk(&self.holders, &chunk, place);
@@ -366,7 +366,8 @@ impl<'a> Upload<'a> {
             return Ok(());
         }
         Err(RegionError::TimedOut {
-            reason: "the upload has taken longer than half of [objects] garbage_grace_ms, for which its bytes are kept: nothing was written; upload it in parts"
+            reason: "the upload took longer than half of [objects] garbage_grace_ms, the retention \
+                 time of uncommitted data: nothing was written; use a multipart upload"
                 .to_owned(),
             committed: Committed::No,
         })
@@ -408,7 +409,7 @@ impl<'a> Upload<'a> {
         manifests.extend(self.manifest(&mut chunks).await?);
         // `>`: so many fit.
         if manifests.len() > limits::OBJECT_MANIFESTS_MAX {
-            let reason = "the object would be made of too many parts: join fewer, or larger ones";
+            let reason = "the object would have too many parts: use fewer or larger parts";
             return Err(RegionError::Invalid(reason.to_owned()));
         }
         Ok(manifests)

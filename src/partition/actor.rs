@@ -57,7 +57,7 @@ impl Actor for PartitionActor {
         let engine = PartitionEngine::load(context, partition);
         let shell = PartitionShell {
             engine: engine
-                .map_err(|error| format!("loading partition {partition} failed: {}", error_chain(&error)))?,
+                .map_err(|error| format!("failed to load partition {partition}: {}", error_chain(&error)))?,
             is_check_scheduled: false,
             is_fetching: false,
             fetch_pause: Duration::ZERO,
@@ -214,7 +214,7 @@ impl PartitionShell {
             Command::Propose(proposal, group) => {
                 if !group.propose(&proposal) {
                     let region = context.identity.region;
-                    tracing::info!(%region, %partition, "a proposal went to a group that has ended");
+                    tracing::info!(%region, %partition, "dropped a proposal because the Raft group has stopped");
                 }
                 return false;
             }
@@ -258,9 +258,9 @@ impl PartitionShell {
                 // Reopening blocks on the disk.
                 match blocking.run(move || store.recover()).await {
                     Ok(Ok(_generation)) => break,
-                    Ok(Err(error)) => tracing::warn!(%error, "the store is not usable yet; trying again"),
+                    Ok(Err(error)) => tracing::warn!(%error, "the store is still unavailable; retrying"),
                     // A panic, or the runtime stops: then this task does, too.
-                    Err(error) => tracing::error!(%error, "reopening the store has failed; trying again"),
+                    Err(error) => tracing::error!(%error, "failed to reopen the store; retrying"),
                 }
             }
             me.send(PartitionMessage::Reload);

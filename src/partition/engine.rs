@@ -181,8 +181,9 @@ impl PartitionEngine {
         let maintenance = self.maintenance.next(self.context.store.as_ref(), &self.state);
         let is_filling = matches!(maintenance, Some((Maintenance::TakeRows(_), _)));
         if !self.is_filled && !is_filling {
-            let error =
-                RegionError::unavailable("this region does not have what others have of this partition yet");
+            let error = RegionError::unavailable(
+                "this region has not finished resyncing the partition from other regions",
+            );
             return self.refuse_all(&error);
         }
         let is_maintenance = maintenance.is_some();
@@ -317,7 +318,10 @@ impl PartitionEngine {
                 self.is_write_due = is_first;
                 break;
             }
-            let next = self.pending.pop_front().expect("it was looked at right above");
+            let next = self
+                .pending
+                .pop_front()
+                .expect("the queue was just checked to be non-empty");
             self.begun += 1;
             if next.reply.is_closed() {
                 continue; // The client is gone before its write was begun: nothing was promised.

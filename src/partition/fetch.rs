@@ -30,13 +30,13 @@ enum FetchError {
     Link(#[from] LinkError),
     #[error(transparent)]
     Decode(#[from] DecodeError),
-    #[error("the peer answered with {0}")]
+    #[error("the peer unexpectedly responded with {0}")]
     Unexpected(&'static str),
-    #[error("the peer does not have all of it")]
+    #[error("the peer does not have all requested commits")]
     Incomplete,
-    #[error("the peer has sent commits that it was not asked for")]
+    #[error("the peer sent commits that were not requested")]
     NotAskedFor,
-    #[error("it took longer than {} ms", limits::DOWNLOAD_MS_MAX)]
+    #[error("the fetch timed out after {} ms", limits::DOWNLOAD_MS_MAX)]
     TimedOut,
 }
 
@@ -73,11 +73,11 @@ pub async fn fetch(context: &NodeContext, partition: &PartitionHandle, missing: 
                     FetchError::TimedOut | FetchError::Link(LinkError::Stalled(_))
                 );
                 if matches!(error, FetchError::NotAskedFor) {
-                    let detail = format!("{missing} were asked for");
+                    let detail = format!("the request was for {missing}");
                     context.breaches.note(Breach::ForeignChanges, &region, &detail);
                 }
                 let error = error_chain(&error);
-                tracing::debug!(own = %context.identity.region, %region, %error, "missing commits could not be fetched");
+                tracing::debug!(own = %context.identity.region, %region, %error, "failed to fetch missing commits");
             }
         }
     }

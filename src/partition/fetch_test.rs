@@ -74,7 +74,10 @@ async fn a_node_that_does_not_lead_asks_nobody() {
     let node = TestNode::start(3, &[("eu", 1)]).await;
     node.follow(P, 1);
     let mut streams = connect(&node, "eu-1");
-    assert!(start(&node).await.unwrap(), "nothing is found to be missing");
+    assert!(
+        start(&node).await.unwrap(),
+        "a skipped fetch counts as successful"
+    );
     assert!(streams.try_recv().is_err());
 }
 

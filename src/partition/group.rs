@@ -24,8 +24,8 @@ use crate::wire::keys::raft;
 use crate::wire::messages::RewindReason;
 use crate::wire::raft::{decode_applied, encode_applied};
 
-const LEFT: &str = "this node gives its copy up";
-const LED_ANEW: &str = "the partition is led anew";
+const LEFT: &str = "this node is dropping its replica";
+const LED_ANEW: &str = "the partition's leadership has changed";
 const ANOTHER_LEADS: &str = "another node leads the partition";
 
 /// A copy as the store has it.
@@ -72,7 +72,7 @@ impl PartitionEngine {
     pub(super) fn member(&mut self) -> &mut RaftMember {
         self.replication
             .member()
-            .expect("only members of a group are told of it")
+            .expect("only Raft members receive Raft messages")
     }
 
     /// Why nothing more is written here, if so.
@@ -140,7 +140,7 @@ impl PartitionEngine {
                 Ok(None) => {}
                 Ok(command) => return command,
                 Err(why) => {
-                    self.stop(format!("what was agreed on cannot be applied: {why}"));
+                    self.stop(format!("failed to apply a committed Raft entry: {why}"));
                     self.member().fail(&why);
                     return None;
                 }
@@ -229,7 +229,8 @@ impl PartitionEngine {
         if differs != partitions.read(partition, |view| view.differs_from_leader) {
             partitions.update(partition, |view| view.differs_from_leader = differs);
             if differs {
-                tracing::error!(%region, %partition, "the rows of this node are not those of the node that leads the partition: one of both has been changed on its disk, or by a fault of Atoll");
+                tracing::error!(%region, %partition, "this replica has diverged from the partition leader, because of disk \
+                     corruption on either node or a bug in Atoll");
             }
         }
     }
@@ -275,7 +276,7 @@ impl PartitionEngine {
 
     /// This node gives its copy up: nothing more is to be written here. Tells when nothing is on its way to the disk.
     pub(super) fn leave(&mut self, done: oneshot::Sender<()>) {
-        self.forget_proposed("this node is no member of the partition's group any more");
+        self.forget_proposed("this node is no longer a member of the partition's Raft group");
         let member = self.member();
         (member.has_left, member.left) = (true, Some(done));
         if let Some((_, done)) = member.snapshot.take() {

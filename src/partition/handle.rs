@@ -145,7 +145,8 @@ impl PartitionHandle {
     fn has_failed(&self, outcome_unknown: bool) -> RegionError {
         RegionError::Unavailable {
             reason: format!(
-                "partition {} of this node has failed and is started again by itself: try again; if that does not help, the node's log says why, and a restart of the node is the next thing to try",
+                "partition {} has failed on this node and is restarting automatically: try \
+                 again; if the error persists, check the node's log and restart the node",
                 self.partition
             ),
             outcome_unknown,

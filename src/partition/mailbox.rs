@@ -140,7 +140,10 @@ impl Mailbox {
     }
 
     fn tell_actor(&self, turn: Turn) {
-        let actor = self.actor.get().expect("the partition came with its actor");
+        let actor = self
+            .actor
+            .get()
+            .expect("the actor is attached before the partition");
         // An error means that it has ended, and the partition with it.
         let _ = actor.cast(turn);
     }

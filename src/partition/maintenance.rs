@@ -112,7 +112,7 @@ impl MaintenanceQueue {
             _ => true,
         };
         if !is_due {
-            return Err("another node has led meanwhile: it begins anew".to_owned());
+            return Err("the partition's leadership changed, so the resync must restart".to_owned());
         }
         match next {
             // Before the others agree: it cannot be stopped half-way, when nobody can read the partition.
@@ -122,7 +122,7 @@ impl MaintenanceQueue {
             Maintenance::Adopt(rows, seen) | Maintenance::AdoptAlone(rows, seen) => {
                 // An equal row does not tell that nothing has happened to it. Without the log nobody knows: the next scrub looks again.
                 let Ok(Some(changed)) = rows_changed(store, state.partition, seen, &state.vector) else {
-                    let why = "the log does not tell any more what has changed since they were compared";
+                    let why = "the log no longer covers the changes since the rows were compared";
                     return Err(why.to_owned());
                 };
                 rows.retain(|row| !changed.contains(&row.key));
@@ -205,13 +205,13 @@ impl PartitionEngine {
         if joining.is_none() {
             // The log of the snapshot may hold it, or have been cut before it: nobody here can tell.
             self.forget_proposed(
-                "this node has lost the lead of the partition and has got it as a whole from the next leader",
+                "this node lost leadership of the partition and received a snapshot from the new leader",
             );
         }
         // What was installed in part is finished by reading the state.
         self.reload();
         if let Err(why) = &result {
-            tracing::error!(region = %self.context.identity.region, partition = %self.partition, %why, "rows could not be put into their place");
+            tracing::error!(region = %self.context.identity.region, partition = %self.partition, %why, "failed to install rows");
         }
         match joining {
             Some(waiting) => {
@@ -257,7 +257,7 @@ mod tests {
         let mut queue = MaintenanceQueue::default();
         queue.add(adopt(), None);
         let Some((Maintenance::Adopt(rows, _), _)) = queue.next(store, &state) else {
-            panic!("one of them has not changed");
+            panic!("the unchanged row should be adopted");
         };
         assert_eq!(rows, [removed(1)]);
 

@@ -95,7 +95,7 @@ impl Node {
         let query = ObjectQuery::Listing(listing.clone());
         match read(&self.store, count(), within, &query).unwrap() {
             Answer::Objects(page) => page,
-            other => panic!("{other:?} is no listing"),
+            other => panic!("{other:?} is not a listing"),
         }
     }
 
@@ -130,7 +130,7 @@ impl Node {
         };
         match read(&self.store, count(), None, &query).unwrap() {
             Answer::Object(object) => object,
-            other => panic!("{other:?} is no object"),
+            other => panic!("{other:?} is not an object"),
         }
     }
 
@@ -216,7 +216,7 @@ fn the_newest_version_is_the_current_one_whatever_comes_and_goes() {
         let versions = node.list(&listing(Listed::Versions, limit), true);
         let shown = versions.iter().map(|entry| match &entry.shown {
             ListedObject::Version { summary, is_current } => (&summary.id, *is_current),
-            other => panic!("{other:?} is no version"),
+            other => panic!("{other:?} is not a version"),
         });
         assert!(shown.eq(order.map(|id| (id, *id == marker))), "{versions:?}");
     }
@@ -258,7 +258,7 @@ fn tags_count_for_the_version_that_they_were_set_for() {
     node.put("k", "2", false);
     assert_eq!(tags(&node), "as");
     node.write("k", tag(first));
-    assert_eq!(tags(&node), "as", "what they were for is gone");
+    assert_eq!(tags(&node), "as", "the tagged version was overwritten");
 }
 
 #[test]
@@ -279,7 +279,11 @@ fn an_access_control_list_is_changed_without_the_tags() {
     );
     node.put("k", "2", false);
     node.write("k", share(first));
-    assert_eq!(node.object(None).unwrap().acl, None, "it was that of another one");
+    assert_eq!(
+        node.object(None).unwrap().acl,
+        None,
+        "the ACL belongs to the overwritten version"
+    );
 }
 
 #[test]
@@ -298,7 +302,7 @@ fn an_upload_is_listed_once_with_its_parts_in_pages() {
         let uploads = node.list(&listing(Listed::Uploads, limit), true);
         let shown = uploads.iter().map(|entry| match &entry.shown {
             ListedObject::Upload { begun } => (entry.place.id.as_deref().unwrap(), *begun),
-            other => panic!("{other:?} is no upload"),
+            other => panic!("{other:?} is not an upload"),
         });
         assert!(shown.eq([("u1", Some(begun)), ("u2", None)]), "{uploads:?}");
     }
@@ -312,7 +316,7 @@ fn an_upload_is_listed_once_with_its_parts_in_pages() {
             whole: 10,
         };
         let Answer::Upload(upload) = read(&node.store, count(), None, &query).unwrap() else {
-            panic!("it is an upload");
+            panic!("expected an upload");
         };
         let numbers: Vec<u32> = upload.parts.iter().map(|part| part.number).collect();
         (upload.begun.is_some(), numbers, upload.next)
@@ -350,7 +354,7 @@ fn of_the_parts_of_an_upload_one_comes_with_its_bytes() {
         whole: 2,
     };
     let Answer::Upload(upload) = read(&node.store, count(), None, &query).unwrap() else {
-        panic!("it is an upload");
+        panic!("expected an upload");
     };
     let found = upload.parts.iter().map(|part| (part.part.size, &part.part.bytes));
     assert!(

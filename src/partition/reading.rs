@@ -215,7 +215,9 @@ impl Ledger {
 /// The first key after the one that a cursor names.
 pub(crate) fn start_after(cursor: &str) -> Result<Vec<u8>, RegionError> {
     let invalid = || {
-        RegionError::Invalid("after: not a cursor of this call; pass `next` of the page before".to_owned())
+        RegionError::Invalid(
+            "after: invalid cursor for this listing; pass the `next` value from the previous page".to_owned(),
+        )
     };
     let mut key = hex::decode(cursor).ok_or_else(invalid)?;
     LedgerKey::decode(&key).map_err(|_| invalid())?;

@@ -75,7 +75,7 @@ impl PartitionEngine {
         if loaded.replayed_entries > 0 {
             tracing::info!(
                 region = %context.identity.region, %partition, entries = loaded.replayed_entries,
-                "replayed log entries that were not in the rows yet"
+                "replayed unapplied log entries"
             );
         }
         let copy = read_copy(&context, partition)?;
@@ -138,7 +138,7 @@ impl PartitionEngine {
     fn take_up(&mut self, read: Result<(), LoadError>) {
         if let Err(error) = read {
             let error = error_chain(&error);
-            tracing::error!(region = %self.context.identity.region, partition = %self.partition, %error, "reading the state again failed");
+            tracing::error!(region = %self.context.identity.region, partition = %self.partition, %error, "failed to reload the partition state");
             return self.wait_for_store(error, false);
         }
         if !matches!(self.trouble, Some(Trouble::Stopped(_))) {
@@ -220,7 +220,7 @@ impl PartitionEngine {
         let trouble = match &self.trouble {
             Some(Trouble::Store { why, .. }) => Err(why.clone()),
             Some(Trouble::Installing) => {
-                Err("the rows of the partition are on their way into their place".to_owned())
+                Err("the partition is installing a snapshot or resync data".to_owned())
             }
             Some(Trouble::Stopped(why)) if self.replication.is_shared() => Err(why.clone()),
             // What was agreed on and is not in the rows yet was begun here, maybe, and seen elsewhere.

@@ -53,14 +53,15 @@ impl PartitionEngine {
             // The node gives up its leadership, and the next leader can serve a retry.
             self.context.health.on_unreadable(self.context.clock.tick());
             RegionError::unavailable(
-                "the leader of the partition cannot read its disk: nothing was done; retry in a few seconds, when another node has taken over",
+                "the partition leader cannot read its disk: nothing was changed; retry in a few \
+                 seconds, when another node has taken over",
             )
         } else {
             RegionError::Internal(text.clone())
         };
         self.refuse(waiting, &rejection, reason, &text);
         if may_recover {
-            tracing::error!(region = %self.context.identity.region, partition = %self.partition, error = %text, "rows could not be read");
+            tracing::error!(region = %self.context.identity.region, partition = %self.partition, error = %text, "failed to read rows");
             self.wait_for_store(text, false);
         } else {
             self.stop(text);

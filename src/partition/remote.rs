@@ -68,7 +68,7 @@ impl PartitionEngine {
             Some(Trouble::Stopped(why)) => return Err((RewindReason::Poison, why.clone())),
             Some(Trouble::Store { why, .. }) => return Err((RewindReason::Storage, why.clone())),
             Some(Trouble::Installing) => {
-                let why = "the rows of the partition are on their way into their place".to_owned();
+                let why = "the partition's rows are being installed".to_owned();
                 return Err((RewindReason::Storage, why));
             }
             None => {}
@@ -84,7 +84,7 @@ impl PartitionEngine {
         let held = self.inbox.offer(&self.state.vector, offered, source, tick);
         match held.map_err(poison)? {
             Offered::Full => {
-                let detail = format!("{} commits wait for others", self.inbox.len());
+                let detail = format!("{} commits are waiting for their dependencies", self.inbox.len());
                 Err((RewindReason::Full, detail))
             }
             held => Ok(held),
@@ -98,7 +98,7 @@ impl PartitionEngine {
             Some(receipts) => {
                 receipts.rewind(partition, self.state.vector.clone(), reason, detail.to_owned());
             }
-            None => tracing::warn!(%region, %partition, ?reason, %detail, "a fetched commit was not taken"),
+            None => tracing::warn!(%region, %partition, ?reason, %detail, "rejected a fetched commit"),
         }
     }
 
@@ -154,7 +154,8 @@ impl PartitionEngine {
                 view.forked_from.insert(holder);
             });
             let detail = format!(
-                "it has {last} in partition {partition}, of which this region has made {applied} only"
+                "the peer claims {last} in partition {partition}, but this region has only \
+                 written up to {applied}"
             );
             self.context
                 .breaches
@@ -164,9 +165,10 @@ impl PartitionEngine {
         if self.said_lost.len() > 1 {
             let holders: Vec<String> = self.said_lost.keys().map(ToString::to_string).collect();
             self.stop(format!(
-                "partition {partition} of this node has changes of {} up to {applied} only, other regions up to {}: its disk has \
-                 lost acknowledged writes; restart with --new-incarnation: what other regions' logs still have comes back \
-                 (as {} have them)",
+                "partition {partition} on this node has changes from {} only up to {applied}, \
+                 but other regions have them up to {}: the disk has lost acknowledged writes; \
+                 restart with --new-incarnation to recover the changes that remain in other \
+                 regions' logs (reported by {})",
                 last.replica,
                 last.seq,
                 holders.join(" and ")

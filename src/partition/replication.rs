@@ -335,7 +335,7 @@ impl RaftMember {
         }
         let due = self.applied.map_or(0, |applied| applied.0 + 1);
         if index.0 != due {
-            return Err(format!("entry {due} is missing, entry {index} is there"));
+            return Err(format!("entry {due} is missing, found entry {index} instead"));
         }
         let resolved = logged_in.and_then(|epoch| self.open.applied(epoch, number.map(ProposalId)));
         match resolved {

@@ -101,7 +101,8 @@ impl Supervision {
         };
         let budget = self.budgets.entry(partition).or_default();
         if let AfterFailure::Stop(count) = budget.failed(self.context.clock.tick()) {
-            let why = format!("it has failed {count} times within a minute, at last with: {error}");
+            let why =
+                format!("the partition failed {count} times within a minute, most recently with: {error}");
             tracing::error!(%region, %partition, %why, "partition stopped");
             self.context.partitions.update(partition, |view| {
                 view.stopped = Some(format!("{why}; restart the node"));
@@ -109,14 +110,14 @@ impl Supervision {
             self.partitions[usize::from(partition.0)].abandon();
             return;
         }
-        tracing::error!(%region, %partition, %error, "a partition has failed; it is started again");
+        tracing::error!(%region, %partition, %error, "partition failed; restarting it");
         self.start_later(myself, partition, &error.to_string());
     }
 
     /// Starts a partition again when nothing of it is on its way to the disk any more.
     fn start_later(&self, myself: &ActorRef<SupervisorMessage>, partition: PartitionId, error: &str) {
         self.context.partitions.update(partition, |view| {
-            view.write_trouble = Some(format!("the partition has failed and is started again: {error}"));
+            view.write_trouble = Some(format!("the partition failed and is restarting: {error}"));
         });
         self.context.groups.note_failure(partition, false);
         let (me, context) = (myself.clone(), Arc::clone(&self.context));
@@ -127,7 +128,7 @@ impl Supervision {
                     Ok(()) => break,
                     Err(error) => {
                         let (region, error) = (context.identity.region, error_chain(&error));
-                        tracing::warn!(%region, %partition, %error, "a failed partition waits for the store");
+                        tracing::warn!(%region, %partition, %error, "partition restart is waiting for the store to recover");
                         tokio::time::sleep(Duration::from_millis(limits::STORE_REOPEN_INTERVAL_MS)).await;
                     }
                 }
@@ -146,7 +147,7 @@ impl Supervision {
                 self.context.failures.note_restart();
                 // A write whose outcome was unknown may have turned out to be there.
                 self.context.partitions.announce(partition);
-                tracing::info!(%region, %partition, "the partition works again");
+                tracing::info!(%region, %partition, "partition restarted");
             }
             Err(error) => self.try_again(myself, partition, &error.to_string()),
         }
@@ -155,7 +156,7 @@ impl Supervision {
     /// The store may recover: this is tried for as long as the node runs.
     fn try_again(&self, myself: &ActorRef<SupervisorMessage>, partition: PartitionId, error: &str) {
         let region = self.context.identity.region;
-        tracing::error!(%region, %partition, %error, "the partition could not be loaded; trying again");
+        tracing::error!(%region, %partition, %error, "failed to load the partition; retrying");
         self.start_later(myself, partition, error);
     }
 }

@@ -114,7 +114,7 @@ impl Due {
 impl Drop for Due {
     fn drop(&mut self) {
         if self.places.is_some() {
-            let reason = "answering it has failed, or the node stops".to_owned();
+            let reason = "the request handler failed or the node is shutting down".to_owned();
             self.answer(Err(AnswerError(reason)));
         }
     }
@@ -128,7 +128,7 @@ fn bounded(result: Result<Bytes, AnswerError>) -> Result<Bytes, String> {
         return Ok(body);
     }
     Err(format!(
-        "its answer of {} bytes is over the limit of {max}",
+        "the response of {} bytes exceeds the limit of {max}",
         body.len()
     ))
 }
@@ -173,7 +173,7 @@ impl Answers {
                 if bytes > limits::CALL_FRAME_BYTES {
                     break;
                 }
-                let (answer, taken) = ready.pop_front().expect("it was looked at");
+                let (answer, taken) = ready.pop_front().expect("the queue is not empty");
                 answers.push(answer);
                 places.push(taken);
             }
@@ -210,7 +210,7 @@ mod tests {
         let (mut first, second) = (due(0), due(1));
         first.answer(Ok(Bytes::new()));
         drop(first);
-        assert!(!sends(), "the second may be ready in a moment");
+        assert!(!sends(), "the sender should yield for the second response");
         assert!(sends());
         // Which answers that it has failed.
         drop(second);

@@ -39,13 +39,13 @@ pub(crate) enum AskRowsError {
     Connection(#[from] ConnectionError),
     #[error(transparent)]
     Ended(#[from] EndedEarly),
-    #[error("what came is not the rows of the partition")]
+    #[error("received invalid rows for the partition")]
     Snapshot(#[from] SnapshotError),
     #[error(transparent)]
     Clock(#[from] DriftError),
-    #[error("nothing came for {} ms", limits::FILLING_TIMEOUT_MS)]
+    #[error("no data received for {} ms", limits::FILLING_TIMEOUT_MS)]
     TimedOut,
-    #[error("it has changes up to {0}, which their own region has not made")]
+    #[error("the peer claims changes up to {0}, which the origin region has not written")]
     Unmade(Dot),
 }
 
@@ -80,7 +80,7 @@ pub(crate) async fn report_damage(connection: &Arc<dyn Connection>, partition: P
 /// Another answer than rows.
 fn no_rows(answer: Message) -> ConnectionError {
     match answer {
-        Message::AnswerEnd(Err(why)) => AnswerError(format!("it has no rows to give: {why}")).into(),
+        Message::AnswerEnd(Err(why)) => AnswerError(format!("the peer cannot provide rows: {why}")).into(),
         other => unexpected(&other, "rows"),
     }
 }
@@ -102,7 +102,7 @@ pub(crate) async fn ask_compared(
     };
     let mut asked = AskedRows::begin(context, connection, partition, wanted, Some(known)).await?;
     while asked.next(context).await?.is_some() {}
-    let coming = asked.coming.expect("only an error takes it away");
+    let coming = asked.coming.expect("the validator is only removed on error");
     Ok(coming.into_compared())
 }
 

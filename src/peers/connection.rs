@@ -154,7 +154,7 @@ impl Drop for Waiting<'_> {
 impl CallQueue {
     fn new(node: NodeId, places: Arc<Semaphore>, places_spared: usize) -> Self {
         let inner = Inner {
-            connection: Err(Arc::from("it was not reached yet")),
+            connection: Err(Arc::from("no connection has been established yet")),
             calls: BTreeMap::new(),
             next_id: CallId::default(),
             next_unsent: CallId::default(),
@@ -192,7 +192,7 @@ impl CallQueue {
                 None => answer.await,
             },
         };
-        ended.expect("a call that leaves the table is ended, unless its caller gives it up")
+        ended.expect("a removed call receives a result unless its caller canceled it")
     }
 
     fn connection(&self) -> Result<Arc<dyn Connection>, CallError> {
@@ -218,10 +218,7 @@ impl CallQueue {
             .ok()
             .filter(|_| self.places.available_permits() >= self.places_spared);
         let taken = taken.ok_or_else(|| {
-            let reason = format!(
-                "too many requests to node {} wait for an answer: try again",
-                self.node
-            );
+            let reason = format!("too many requests to node {} are in flight: try again", self.node);
             CallError::new(reason, false)
         })?;
         let id = inner.next_id;
@@ -304,9 +301,9 @@ impl CallQueue {
 
     async fn take_answers(&self, receiver: &mut dyn FrameReceiver) -> Result<Infallible, ConnectionError> {
         loop {
-            match next(receiver, "answers").await? {
+            match next(receiver, "responses").await? {
                 Message::Answers(answers) => self.answered(answers)?,
-                other => return Err(unexpected(&other, "answers")),
+                other => return Err(unexpected(&other, "responses")),
             }
         }
     }
@@ -328,7 +325,7 @@ impl CallQueue {
                     break;
                 }
                 let unsent = call.unsent.take();
-                requests.push(unsent.expect("calls behind the mark were not sent"));
+                requests.push(unsent.expect("calls from next_unsent onward are unsent"));
             }
             *next_unsent = requests.last()?.id.next();
         }
@@ -343,12 +340,13 @@ impl CallQueue {
                 // `>=`: what was not sent cannot have been answered.
                 if id >= inner.next_unsent {
                     let detail = format!("request {} was not sent", id.0);
-                    return Err(DecodeError::new("an answer", detail));
+                    return Err(DecodeError::new("a response", detail));
                 }
                 inner.calls.remove(&id)
             };
             if let Some(call) = call {
-                let failed = |why| CallError::new(format!("node {} has no answer: {why}", self.node), true);
+                let failed =
+                    |why| CallError::new(format!("request to node {} failed: {why}", self.node), true);
                 // Whoever has asked may be gone.
                 let _ = call.answer.send(result.map_err(failed));
             }
@@ -364,7 +362,7 @@ pub(super) fn check_length(len: usize) -> Result<(), CallError> {
     if len <= max {
         return Ok(());
     }
-    let reason = format!("a request of {len} bytes is over the limit of {max}");
+    let reason = format!("a request of {len} bytes exceeds the limit of {max}");
     Err(CallError::new(reason, false))
 }
 

@@ -105,7 +105,7 @@ async fn whatever_waits_goes_in_one_frame_and_each_call_gets_its_own_answer() {
             Err(error) => {
                 assert_eq!(
                     (text, error.to_string().as_str()),
-                    ("one", "node n2 has no answer: one")
+                    ("one", "request to node n2 failed: one")
                 );
                 assert!(error.may_have_run);
             }
@@ -124,11 +124,11 @@ async fn a_lone_request_goes_at_once_and_others_wait_for_those_that_are_about_to
         assert!(sending.as_mut().now_or_never().is_none());
         far.receiver.receive().now_or_never().is_some()
     };
-    assert!(!sends(), "nobody has asked");
+    assert!(!sends(), "no request is queued");
     let first = ask(&queue, 0, "a", TIMEOUT).await;
     assert!(sends());
     let second = ask(&queue, 0, "b", TIMEOUT).await;
-    assert!(!sends(), "another one may ask in a moment");
+    assert!(!sends(), "the sender should yield to batch further requests");
     assert!(sends());
     drop((first, second));
 }
@@ -155,7 +155,7 @@ async fn a_call_that_is_dropped_is_not_sent_and_leaves_nothing_behind() {
     }
     asking[1].abort();
     assert!(within(asking.remove(1)).await.unwrap_err().is_cancelled());
-    assert_eq!(ids(frame(&queue)), [0, 2], "the one that was dropped is not sent");
+    assert_eq!(ids(frame(&queue)), [0, 2], "the canceled call must not be sent");
     for asking in asking {
         asking.abort();
         assert!(within(asking).await.unwrap_err().is_cancelled());
@@ -171,9 +171,9 @@ async fn a_call_ends_with_its_timeout_and_says_whether_it_was_sent() {
     let timeout = Duration::from_millis(50);
     let unsent = outcome(ask(&queue, 0, "a", timeout).await).await.unwrap_err();
     assert!(!unsent.may_have_run, "{unsent}");
-    assert_eq!(unsent.to_string(), "no answer from node n2 within 50 ms");
+    assert_eq!(unsent.to_string(), "no response from node n2 within 50 ms");
     let asking = ask(&queue, 0, "b", timeout).await;
-    assert_eq!(ids(frame(&queue)), [1], "the one before is gone");
+    assert_eq!(ids(frame(&queue)), [1], "the timed-out call must not be sent");
     let sent = outcome(asking).await.unwrap_err();
     assert!(sent.may_have_run, "{sent}");
     assert!(is_empty(&queue));
@@ -197,7 +197,7 @@ async fn a_lost_connection_ends_all_calls_and_refuses_further_ones() {
     assert!(is_empty(&queue));
     assert_eq!(frame(&queue), None);
     let refused = queue.call(PartitionId(0), Bytes::new(), TIMEOUT).now_or_never();
-    let refused = refused.expect("nothing is waited for").unwrap_err();
+    let refused = refused.expect("the call should fail immediately").unwrap_err();
     assert_eq!(refused.to_string(), "node n2 is not connected: the cable is cut");
     assert!(!refused.may_have_run);
     // The next connection begins with what is asked from then on.
@@ -214,7 +214,7 @@ async fn what_is_too_much_is_refused_at_once() {
     let too_large = Bytes::from(vec![7; limits::CALL_BODY_BYTES_MAX + 1]);
     let error = queue.call(PartitionId(0), too_large, TIMEOUT).await.unwrap_err();
     assert!(
-        error.reason.contains("over the limit") && !error.may_have_run,
+        error.reason.contains("exceeds the limit") && !error.may_have_run,
         "{error}"
     );
     assert!(is_empty(&queue));
@@ -250,7 +250,10 @@ async fn a_small_request_gets_through_however_many_large_ones_wait() {
         }
     }
     let mut small = call(limits::CALL_PLACE_BYTES - 1);
-    assert!((&mut small).now_or_never().is_none(), "it has a place");
+    assert!(
+        (&mut small).now_or_never().is_none(),
+        "the small request should get a permit"
+    );
     let end = &mut ends[0];
     let firsts = [
         (&mut end.calls, limits::CALL_PLACE_BYTES - 1),

@@ -105,7 +105,7 @@ impl Dialler {
                     self.down(&error, &why);
                     // By its words, not by its number: a node that was merely away at first may then say why it refuses.
                     if logged.as_ref() != Some(&why) {
-                        tracing::warn!(%own, peer = %region, %node, error = %why, "no link to peer; trying again");
+                        tracing::warn!(%own, peer = %region, %node, error = %why, "failed to connect to peer; retrying");
                         logged = Some(why);
                     }
                     error.is_paused_by_peer()

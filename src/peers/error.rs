@@ -22,15 +22,15 @@ pub(crate) enum ConnectionError {
     Link(#[from] LinkError),
     #[error(transparent)]
     Handshake(#[from] HandshakeError),
-    #[error("broken protocol: {0}")]
+    #[error("protocol violation: {0}")]
     Decode(#[from] DecodeError),
-    #[error("broken protocol: {got} where {expected} was due")]
+    #[error("protocol violation: expected {expected}, got {got}")]
     Unexpected {
         got: &'static str,
         expected: &'static str,
     },
     /// The other node has ended a stream on which more was due.
-    #[error("the stream has ended where {0} was due")]
+    #[error("the stream ended while waiting for {0}")]
     Ended(&'static str),
     /// A node that starts is busy, but not for so long.
     #[error("no {0} within {seconds} s", seconds = HANDSHAKE_TIMEOUT.as_secs())]
@@ -42,9 +42,9 @@ pub(crate) enum ConnectionError {
     #[error("the link is paused by {0}")]
     Paused(RegionId),
     /// Another process of the node has dialled this one.
-    #[error("the node was started again")]
+    #[error("the node restarted")]
     Restarted,
-    #[error("the node stops")]
+    #[error("the node is shutting down")]
     Stopping,
 }
 
@@ -118,7 +118,7 @@ impl CallError {
 
     pub(super) fn late(node: NodeId, timeout: Duration, may_have_run: bool) -> Self {
         Self {
-            reason: format!("no answer from node {node} within {} ms", timeout.as_millis()),
+            reason: format!("no response from node {node} within {} ms", timeout.as_millis()),
             may_have_run,
             is_late: true,
         }

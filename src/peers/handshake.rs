@@ -13,34 +13,41 @@ use crate::wire::messages::{Introduction, Message, PROTOCOL_VERSION, PROTOCOL_VE
 /// Why a node may not connect.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum HandshakeError {
-    #[error("{node} belongs to cluster {theirs}, this node to {own}: check `cluster` in both regions.toml")]
+    #[error(
+        "{node} belongs to cluster {theirs}, but this node belongs to {own}: check `cluster` in \
+         regions.toml on both nodes"
+    )]
     Cluster {
         node: NodeId,
         theirs: ClusterName,
         own: ClusterName,
     },
-    #[error("{node} says that it is {said}, its certificate says {certified}")]
+    #[error("{node} claims to be {said}, but its certificate is for {certified}")]
     Impostor {
         node: NodeId,
         said: String,
         certified: String,
     },
     #[error(
-        "{node} speaks protocol {min} to {max}, this node speaks {} to {}: upgrade the older one",
+        "{node} supports protocol versions {min} to {max}, but this node supports {} to {}: \
+         upgrade the older node",
         PROTOCOL_VERSION_MIN,
         PROTOCOL_VERSION
     )]
     Protocol { node: NodeId, min: u16, max: u16 },
     #[error(
-        "{node} has {theirs} partitions, this node {own}: `partitions` must be equal in all regions for ever"
+        "{node} has {theirs} partitions, but this node has {own}: `partitions` must be the same \
+         in all regions and can never change"
     )]
     Partitions { node: NodeId, theirs: u16, own: u16 },
     #[error(
-        "{0} has reached {0}: two processes use the certificate of one node, or its address is given to another one"
+        "{0} connected to {0}: two processes share one node certificate, or this node's address \
+         is also configured for another node"
     )]
     Itself(NodeId),
     #[error(
-        "{node} is of region {region}, which this node's regions.toml does not have: add it or take the node off"
+        "{node} belongs to region {region}, which is not in this node's regions.toml: add the \
+         region or shut down that node"
     )]
     UnknownRegion { node: NodeId, region: RegionId },
     #[error("region {region} has no node {node} in this node's regions.toml")]
@@ -179,7 +186,7 @@ mod tests {
             ),
             (
                 refusal(|theirs, _| theirs.partitions = PartitionCount::new(32).unwrap()),
-                "eu-2 has 32 partitions, this node 64",
+                "eu-2 has 32 partitions, but this node has 64",
             ),
             (
                 refusal(|theirs, _| theirs.protocol_min = PROTOCOL_VERSION + 1),
@@ -188,15 +195,15 @@ mod tests {
             (refusal(|theirs, _| theirs.protocol_max = 3), "upgrade"),
             (
                 refusal(|theirs, _| theirs.node = "eu-3".parse().unwrap()),
-                "eu-2 says that it is dev/eu/eu-3, its certificate says dev/eu/eu-2",
+                "eu-2 claims to be dev/eu/eu-3, but its certificate is for dev/eu/eu-2",
             ),
             (moved("sa", "sa-1"), "region sa"),
             (moved("ap", "eu-2"), "region ap has no node eu-2"),
             (moved("eu", "eu-3"), "region eu has no node eu-3"),
-            (moved("eu", "eu-1"), "eu-1 has reached eu-1"),
+            (moved("eu", "eu-1"), "eu-1 connected to eu-1"),
         ] {
-            let text = refusal.expect("it must be refused");
-            assert!(text.contains(words), "{text:?} does not say {words:?}");
+            let text = refusal.expect("the peer must be rejected");
+            assert!(text.contains(words), "{text:?} does not contain {words:?}");
         }
     }
 }

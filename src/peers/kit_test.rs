@@ -103,8 +103,8 @@ impl TestService {
 
 /// Nothing is said on the control stream.
 async fn silence(mut control: Stream) -> Result<Infallible, ConnectionError> {
-    let message = next(control.receiver.as_mut(), "silence").await?;
-    Err(unexpected(&message, "silence"))
+    let message = next(control.receiver.as_mut(), "no message").await?;
+    Err(unexpected(&message, "no message"))
 }
 
 #[async_trait]
@@ -122,7 +122,7 @@ impl PeerService for TestService {
         // Nobody is asked before it is known here who is there.
         let can_ask = |peers: &PeerConnections| peers.connection(theirs.node).is_ok();
         let state = match self.connections.get().is_some_and(can_ask) {
-            true => Err("it could be asked already".to_owned()),
+            true => Err("the connection became usable too early".to_owned()),
             false => Ok(()),
         };
         self.dialled.lock().unwrap().insert(theirs.node, state);
@@ -158,7 +158,7 @@ impl PeerService for TestService {
                 question::answer(self.answer_question(theirs.node, asked), stream).await;
                 Ok(())
             }
-            other => Err(unexpected(&other, "a question")),
+            other => Err(unexpected(&other, "a query")),
         }
     }
 
@@ -172,8 +172,8 @@ impl PeerService for TestService {
                 self.released.acquire().await.unwrap().forget();
                 Ok(body)
             }
-            b"fail" => Err(AnswerError("it was told to".to_owned())),
-            b"panic" => panic!("it was told to"),
+            b"fail" => Err(AnswerError("injected failure".to_owned())),
+            b"panic" => panic!("injected panic"),
             b"large" => Ok(Bytes::from(vec![7; limits::CALL_ANSWER_BYTES_MAX + 1])),
             _ => {
                 // In another order than that of the requests.
@@ -201,7 +201,7 @@ impl Network for Directed {
         let address = self.addresses.lock().unwrap().get(&target.node).cloned();
         let address = address.ok_or_else(|| LinkError::Unreachable {
             address: target.node.to_string(),
-            detail: "nobody is there".to_owned(),
+            detail: "no address is registered for the node".to_owned(),
         })?;
         let target = DialTarget {
             address,
@@ -260,7 +260,7 @@ impl Region {
         let targets = known.iter().map(|node| DialTarget {
             region: REGION.parse().unwrap(),
             node: node_id(node),
-            address: "looked up".to_owned(),
+            address: "resolved at dial time".to_owned(),
         });
         let inside = Neighbours {
             targets: targets.collect(),
@@ -350,7 +350,7 @@ impl FrameSender for MemorySender {
     async fn send(&mut self, frame: Bytes) -> Result<(), LinkError> {
         assert!(frame.len() <= limits::FRAME_BYTES_MAX);
         let sent = self.0.send(frame);
-        sent.map_err(|_| LinkError::Failed("nobody reads".to_owned()))
+        sent.map_err(|_| LinkError::Failed("the receiver was dropped".to_owned()))
     }
 }
 

@@ -217,7 +217,9 @@ impl PeerConnections {
     fn get(&self, node: NodeId) -> Result<&PeerConnection, CallError> {
         let peer = self.0.get(&node).map(Arc::as_ref);
         peer.ok_or_else(|| {
-            let reason = format!("this node's regions.toml has no other node {node} in its region");
+            let reason = format!(
+                "node {node} is not a peer in the local region according to this node's regions.toml"
+            );
             CallError::new(reason, false)
         })
     }

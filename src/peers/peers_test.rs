@@ -42,9 +42,9 @@ async fn a_call_that_hangs_ends_with_its_timeout_and_others_go_on() {
     let hanging = call(LONG);
     eventually(|| two.service.under_way.load(Ordering::SeqCst) == 1).await;
     assert_eq!(one.ask(to, 1, "a").await.unwrap(), "1 a", "the same partition");
-    assert_eq!(one.ask(to, 2, "b").await.unwrap(), "2 b", "another one");
+    assert_eq!(one.ask(to, 2, "b").await.unwrap(), "2 b", "a different partition");
     let large = one.ask(to, 2, "large").await.unwrap_err();
-    assert!(large.contains("over the limit"), "{large}");
+    assert!(large.contains("exceeds the limit"), "{large}");
     assert_eq!(one.ask(to, 2, "c").await.unwrap(), "2 c");
     // Long enough for a loaded machine to send it, and to see that it was sent.
     let error = within(call(Duration::from_secs(1))).await.unwrap().unwrap_err();
@@ -104,7 +104,7 @@ async fn the_connection_to_a_process_that_has_closed_nothing_ends_when_the_next_
     eventually(|| before.service.under_way.load(Ordering::SeqCst) == 1).await;
     let _next = region.start("n2", &["n1"]);
     let lost = within(under_way).await.unwrap().unwrap_err();
-    assert!(lost.reason.contains("the node was started again"), "{lost}");
+    assert!(lost.reason.contains("the node restarted"), "{lost}");
     one.reaches(to).await;
 }
 
@@ -120,8 +120,11 @@ async fn a_stranger_is_refused_and_both_sides_say_why() {
     let asked = stranger.ask(one.id, 0, "a").await.unwrap_err();
     assert!(asked.contains(words), "{asked}");
     let unknown = one.ask(stranger.id, 0, "a").await.unwrap_err();
-    assert!(unknown.contains("no other node n2"), "{unknown}");
-    assert_eq!(one.peers.lock().len(), 1, "nobody is dialled");
+    assert!(
+        unknown.contains("node n2 is not a peer in the local region"),
+        "{unknown}"
+    );
+    assert_eq!(one.peers.lock().len(), 1, "no dial task should be running");
 }
 
 #[tokio::test]
@@ -189,7 +192,7 @@ async fn garbage_closes_its_connection_as_a_protocol_violation_and_nothing_else(
     let (connection, mut control) = welcomed(&region, &two).await;
     let wrong = Message::AskBootstrap.encode();
     within(control.sender.send(wrong)).await.unwrap();
-    violates(&connection, "ask-bootstrap where silence was due").await;
+    violates(&connection, "expected no message, got ask-bootstrap").await;
 
     assert_eq!(three.ask(one.id, 5, "b").await.unwrap(), "5 b");
 }
@@ -203,7 +206,7 @@ async fn an_answer_comes_whole_however_large_and_what_has_none_says_why() {
     let answer = within(ask(b"huge", LONG)).await.unwrap();
     assert!(answer == vec![7; 3 * limits::FRAME_BYTES_MAX]);
     let failed = within(ask(b"fail", LONG)).await.unwrap_err();
-    assert_eq!(failed.reason, "node n2 has no answer: it was told to");
+    assert_eq!(failed.reason, "request to node n2 failed: injected failure");
     let late = within(ask(b"hang", Duration::from_millis(50))).await;
     let late = late.unwrap_err();
     assert!(late.is_late && late.may_have_run, "{late}");

@@ -50,7 +50,7 @@ async fn ask_within(
     check_length(request.len())?;
     let node = connection.peer().node;
     let no_answer = |why: &dyn std::error::Error, may_have_run| {
-        let reason = format!("node {node} has no answer: {}", error_chain(why));
+        let reason = format!("request to node {node} failed: {}", error_chain(why));
         CallError::new(reason, may_have_run)
     };
     let (begun, opening) = (Instant::now(), period.unwrap_or(timeout));
@@ -72,11 +72,11 @@ async fn exchange(stream: &mut Stream, request: Bytes) -> Result<Option<Bytes>, 
     stream.sender.send(Message::Question(request).encode()).await?;
     let mut answer = BytesMut::new();
     loop {
-        match next(stream.receiver.as_mut(), "an answer").await? {
+        match next(stream.receiver.as_mut(), "a response").await? {
             Message::AnswerPart(part) => {
                 // `>`: the largest listing stays below.
                 if answer.len() + part.len() > limits::FORWARDED_ANSWER_BYTES_MAX {
-                    return Err(DecodeError::new("an answer", "it is too large").into());
+                    return Err(DecodeError::new("a response", "it is too large").into());
                 }
                 answer.extend_from_slice(&part);
             }
@@ -85,7 +85,7 @@ async fn exchange(stream: &mut Stream, request: Bytes) -> Result<Option<Bytes>, 
                 return Ok(Some(answer.freeze()));
             }
             Message::Starting => return Ok(None),
-            other => return Err(unexpected(&other, "an answer")),
+            other => return Err(unexpected(&other, "a response")),
         }
     }
 }
@@ -124,7 +124,7 @@ pub(crate) async fn execute(
     request: &[u8],
 ) -> Result<Bytes, AnswerError> {
     let service = context.answering.get().and_then(Weak::upgrade);
-    let service = service.ok_or_else(|| AnswerError("this node starts or ends".to_owned()))?;
+    let service = service.ok_or_else(|| AnswerError("this node is starting or shutting down".to_owned()))?;
     let answered = service.answer(from, request).await;
     answered.map_err(|error| AnswerError(error_chain(&error)))
 }

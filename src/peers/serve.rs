@@ -22,7 +22,7 @@ impl Shared {
         let peer = PeerNode::from(connection.peer());
         let PeerNode { region, node } = peer;
         let Some(neighbours) = self.neighbours(region) else {
-            let reason = "this node waits for the bootstrap of its region; try again";
+            let reason = "this node is waiting for its region to bootstrap; try again";
             return connection.close(CloseCode::Done, reason);
         };
         let Err(error) = self.serve_with(neighbours, &peer, &connection).await;

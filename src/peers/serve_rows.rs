@@ -29,11 +29,11 @@ enum ServeError {
     Chunk(#[from] SourceError),
     #[error(transparent)]
     Ended(#[from] EndedEarly),
-    #[error("its own rows are on their way into their place")]
+    #[error("the partition's rows are being installed on this node")]
     Closed,
-    #[error("this node of {0} does not lead partition {1}")]
+    #[error("this node in region {0} does not lead partition {1}")]
     NotLed(RegionId, PartitionId),
-    #[error("this node has no copy of partition {0}")]
+    #[error("this node has no replica of partition {0}")]
     NotHeld(PartitionId),
 }
 
@@ -68,7 +68,7 @@ pub(crate) async fn serve(context: &NodeContext, asker: RegionId, asked: Message
     let is_failure = !matches!(error, ServeError::NotLed(..) | ServeError::NotHeld(_));
     let (own, error) = (context.identity.region, error_chain(&error));
     if is_failure {
-        tracing::warn!(%own, %asker, %error, "the rows of a partition did not go out to another node");
+        tracing::warn!(%own, %asker, %error, "failed to send partition rows to a peer");
     }
     let _ = stream.sender.send(Message::AnswerEnd(Err(error)).encode()).await;
 }

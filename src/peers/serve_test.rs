@@ -71,7 +71,10 @@ impl Served {
         let mut all = BTreeMap::new();
         while all.len() < count {
             for answer in self.answers().await {
-                assert!(all.insert(answer.id.0, answer.result).is_none(), "answered twice");
+                assert!(
+                    all.insert(answer.id.0, answer.result).is_none(),
+                    "duplicate response"
+                );
             }
         }
         all
@@ -90,15 +93,19 @@ async fn a_request_that_fails_or_panics_or_hangs_or_has_too_large_an_answer_fail
     served.send(requests.collect()).await;
     let answers = served.collect(4).await;
     let reason = |id: u64| answers[&id].clone().unwrap_err();
-    assert!(reason(1).contains("has failed"), "{}", reason(1));
-    assert_eq!(reason(2), "it was told to");
+    assert!(reason(1).contains("the request handler failed"), "{}", reason(1));
+    assert_eq!(reason(2), "injected failure");
     assert!(
-        reason(3).contains("131073 bytes is over the limit of 131072"),
+        reason(3).contains("131073 bytes exceeds the limit of 131072"),
         "{}",
         reason(3)
     );
     assert_eq!(answers[&4], Ok(Bytes::from_static(b"3 echo")));
-    assert_eq!(served.under_way(), 1, "one hangs");
+    assert_eq!(
+        served.under_way(),
+        1,
+        "the hung request should still be in flight"
+    );
     // The stream goes on.
     served.send(vec![request(9, "more")]).await;
     assert_eq!(served.collect(1).await[&9], Ok(Bytes::from_static(b"3 more")));
@@ -221,10 +228,10 @@ async fn the_same_refusal_is_told_once() {
     let (two, three) = (node_id("n2"), node_id("n3"));
     assert!(shared.is_news(two, "a"));
     assert!(!shared.is_news(two, "a"));
-    assert!(shared.is_news(two, "b"), "another reason");
-    assert!(shared.is_news(three, "b"), "another node");
+    assert!(shared.is_news(two, "b"), "a different reason");
+    assert!(shared.is_news(three, "b"), "a different node");
     shared.lock_refused().remove(&two);
-    assert!(shared.is_news(two, "b"), "it was accepted between");
+    assert!(shared.is_news(two, "b"), "the node was accepted in the meantime");
     for number in 0..2 * limits::NODES_PER_REGION_MAX {
         shared.is_news(node_id(&format!("m{number}")), "a");
     }

@@ -70,6 +70,8 @@ pub(crate) trait PeerService: Send + Sync + 'static {
 
     /// Answers a short request about a partition, which exists.
     async fn answer(&self, _: NodeId, _: PartitionId, _: Bytes) -> Result<Bytes, AnswerError> {
-        Err(AnswerError("nodes of other regions are not asked so".to_owned()))
+        Err(AnswerError(
+            "this request type is not supported between regions".to_owned(),
+        ))
     }
 }

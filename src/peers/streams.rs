@@ -38,7 +38,10 @@ pub(crate) fn exist(
 ) -> Result<(), DecodeError> {
     // `>=`: partitions count from 0.
     if partitions.any(|partition| partition.0 >= count.get()) {
-        return Err(DecodeError::new(what, "it names a partition that does not exist"));
+        return Err(DecodeError::new(
+            what,
+            "it refers to a partition that does not exist",
+        ));
     }
     Ok(())
 }

@@ -16,7 +16,7 @@ pub enum BlockingWork {
 
 /// The work did not end: the runtime stops, or the work has panicked.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("the work ended early: {0}")]
+#[error("blocking task did not complete: {0}")]
 pub struct EndedEarly(String);
 
 impl BlockingWork {

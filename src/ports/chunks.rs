@@ -21,7 +21,7 @@ use crate::ports::store::StoreError;
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ChunkError {
     /// What is on the disk is not what was put. The right bytes are to be got elsewhere, and put again.
-    #[error("chunk {id} is damaged: {detail}")]
+    #[error("chunk {id} is corrupt: {detail}")]
     Damaged { id: ChunkId, detail: String },
     /// As any write or read; [`StoreError::DiskFull`] when nothing was put for want of space.
     #[error(transparent)]
@@ -117,7 +117,7 @@ pub trait ChunkStore: Send + Sync + 'static {
 }
 
 /// Keeps a chunk from being removed.
-#[must_use = "a chunk is pinned as long as this lives"]
+#[must_use = "the chunk is unpinned when this guard is dropped"]
 #[derive(Debug)]
 pub struct ChunkPin {
     pins: Arc<ChunkPins>,

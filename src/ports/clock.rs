@@ -212,7 +212,11 @@ mod tests {
         let (_, clock) = cluster_clock();
         assert_eq!(clock.now(), WallTime::from_millis(1_000_000));
         assert_eq!(clock.agree([], [1_000_240, 1_000_250]), -240);
-        assert_eq!(clock.now(), WallTime::from_millis(1_000_000), "as good as theirs");
+        assert_eq!(
+            clock.now(),
+            WallTime::from_millis(1_000_000),
+            "the local clock is within tolerance"
+        );
         assert_eq!(clock.agree([], [1_020_000, 1_020_003]), -20_000);
         assert_eq!(clock.now(), WallTime::from_millis(1_020_000));
         assert_eq!(clock.earlier_time(), clock.own_time());
@@ -233,7 +237,7 @@ mod tests {
         assert_eq!(
             clock.now(),
             WallTime::from_millis(9_000_000),
-            "nobody else to ask"
+            "without peers, the local clock is used"
         );
     }
 
@@ -246,7 +250,7 @@ mod tests {
         assert_eq!(
             clock.now(),
             WallTime::from_millis(1_020_000),
-            "nor is one node a region"
+            "the other nodes in the region outvote the local clock"
         );
     }
 

@@ -142,16 +142,16 @@ pub enum LinkError {
         reason: String,
     },
     /// This side closed the connection.
-    #[error("closed by this side: {reason}")]
+    #[error("closed locally: {reason}")]
     ClosedLocally {
         /// Why.
         reason: String,
     },
     /// Nothing was heard for the idle timeout.
-    #[error("timed out: nothing was heard from the peer")]
+    #[error("timed out: nothing was received from the peer")]
     TimedOut,
     /// A frame's length is over the limit.
-    #[error("a frame of {len} bytes is over the limit of {max}")]
+    #[error("a frame of {len} bytes exceeds the limit of {max}")]
     FrameTooLarge {
         /// The length announced.
         len: u64,
@@ -159,7 +159,7 @@ pub enum LinkError {
         max: usize,
     },
     /// Too little has come of what was asked for, within so long.
-    #[error("next to nothing came for {} ms", .0.as_millis())]
+    #[error("the transfer stalled for {} ms", .0.as_millis())]
     Stalled(Duration),
     /// The stream ended inside a frame, or any other failure of the transport.
     #[error("link failed: {0}")]

@@ -45,7 +45,7 @@ pub(crate) struct Pair {
 pub(crate) async fn within<T>(future: impl Future<Output = T>) -> T {
     tokio::time::timeout(TIMEOUT, future)
         .await
-        .expect("the test hangs")
+        .expect("the test timed out")
 }
 
 pub(crate) fn target(region: &str, node: &str, address: &str) -> DialTarget {
@@ -161,7 +161,7 @@ pub(crate) async fn a_frame_at_the_limit_arrives_and_one_over_it_is_not_sent(har
     let (sent, received) =
         within(async { tokio::join!(near.sender.send(largest.clone()), far.receiver.receive()) }).await;
     sent.unwrap();
-    assert!(received.unwrap().unwrap() == largest, "the frame was changed");
+    assert!(received.unwrap().unwrap() == largest, "the frame was corrupted");
 
     let error = near
         .sender
@@ -197,7 +197,7 @@ pub(crate) async fn a_dropped_receive_loses_nothing(harness: &impl Harness) {
     };
     let (sent, received) = within(async { tokio::join!(sending, receiving) }).await;
     sent.unwrap();
-    assert!(received == frame, "the frame was changed");
+    assert!(received == frame, "the frame was corrupted");
 }
 
 pub(crate) async fn code_and_reason_of_a_close_reach_the_peer(harness: &impl Harness) {
@@ -347,7 +347,7 @@ pub(crate) async fn a_receiver_that_does_not_read_holds_back_its_sender_and_no_o
     let bytes_max = limits::STREAM_WINDOW_BYTES + limits::FRAME_BYTES_MAX;
     assert!(
         before * 1024 * 1024 <= bytes_max as u64,
-        "{before} MiB went into a stream that nobody reads"
+        "{before} MiB were sent on a stream that is not being read"
     );
 
     for (sender, receiver) in [

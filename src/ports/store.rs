@@ -100,7 +100,8 @@ impl Durability {
 pub enum StoreError {
     /// The disk, or the reserve that is kept free on it, is used up. Nothing was written.
     #[error(
-        "disk full: {free_bytes} bytes are free and {reserve_bytes} are kept in reserve; free space on the volume of {path}, writes then go on by themselves"
+        "disk full: {free_bytes} bytes are free and {reserve_bytes} are reserved; free space on \
+         the volume of {path} and writes will resume automatically"
     )]
     DiskFull {
         /// Free on the volume.
@@ -149,7 +150,8 @@ pub enum StoreError {
     },
     /// More writes wait than the committer's queue takes. Nothing was written.
     #[error(
-        "the write queue is full: {waiting_sets} write sets of {waiting_bytes} bytes wait; try again later"
+        "the write queue is full: {waiting_sets} write sets totaling {waiting_bytes} bytes are \
+         queued; try again later"
     )]
     Overloaded {
         /// Write sets that wait.
@@ -158,14 +160,15 @@ pub enum StoreError {
         waiting_bytes: usize,
     },
     /// As many views are open as may be.
-    #[error("{open} views of the store are open, which is as many as may be; try again when one has ended")]
+    #[error("the limit of {open} open store views has been reached; try again after a view is closed")]
     TooManyViews {
         /// How many.
         open: usize,
     },
     /// A view was open for too long, or the store was reopened behind it.
     #[error(
-        "the view of the store has ended: it was open for too long, or the store was reopened; open another one"
+        "the store view has expired because it was open for too long or the store was reopened; \
+         open a new view"
     )]
     ViewEnded,
     /// The store was closed while the call was under way.

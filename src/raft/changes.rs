@@ -17,10 +17,10 @@ use crate::wire::raft::StoredMembers;
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ChangeError {
     /// This node does not lead, or not any more. It may have been done all the same.
-    #[error("this node does not lead the group of the partition any more")]
+    #[error("this node no longer leads the partition's Raft group")]
     NotLeader,
     /// Another change is under way: nothing was done.
-    #[error("the members of the group of the partition are being changed already")]
+    #[error("a membership change is already in progress for the partition's Raft group")]
     UnderWay,
     /// The group has ended, or does not take the change.
     #[error("{0}")]

@@ -60,15 +60,17 @@ impl GroupNetwork for Alone {
     ) -> Result<GroupAnswer, NoAnswer> {
         self.sent.fetch_add(1, Ordering::SeqCst);
         if let GroupRequest::Append { committed, .. } = request {
-            self.said.lock().extend(committed.map(|id| ("with", id.index.0)));
+            self.said
+                .lock()
+                .extend(committed.map(|id| ("inline", id.index.0)));
         }
         let in_time = self.answers_after.filter(|after| *after <= timeout);
         let answer = in_time.map(|_| GroupAnswer::Appended(Appended::All));
-        answer.ok_or_else(|| NoAnswer("nobody has answered in time".to_owned()))
+        answer.ok_or_else(|| NoAnswer("the request timed out".to_owned()))
     }
 
     fn tell(&self, _: MemberId, committed: CommittedUpto) {
-        self.said.lock().push(("apart", committed.upto.index.0));
+        self.said.lock().push(("separate", committed.upto.index.0));
     }
 }
 
@@ -176,7 +178,7 @@ async fn a_vote_whose_answer_nobody_waits_for_any_more_is_over() {
     let policy = Arc::<Alone>::default();
     let group = Group::start(parts(&machine, &policy)).await.unwrap();
     let asking = Box::pin(ask(&group, 7, (3, 9))).now_or_never();
-    assert!(asking.is_none(), "the vote is on its way to the disk");
+    assert!(asking.is_none(), "the vote should still be waiting for the disk");
     assert_eq!(policy.open_votes.load(Ordering::SeqCst), 0);
     assert!(group.stop().await);
 }
@@ -260,14 +262,14 @@ async fn a_member_hears_apart_and_once_what_was_agreed_on_unless_it_gets_these_e
     let (mut stream, network) = slow_member().await;
     for (indexes, committed, said) in [
         (0..2, None, None),
-        (2..3, Some(1), Some(("apart", 1))),
-        (3..3, Some(2), Some(("apart", 2))),
+        (2..3, Some(1), Some(("separate", 1))),
+        (3..3, Some(2), Some(("separate", 2))),
         (3..4, Some(2), None),
         // It has fallen behind.
-        (4..4, Some(6), Some(("apart", 3))),
-        (4..7, Some(6), Some(("with", 6))),
+        (4..4, Some(6), Some(("separate", 3))),
+        (4..7, Some(6), Some(("inline", 6))),
         // It has asked to hear it again.
-        (7..7, Some(6), Some(("apart", 6))),
+        (7..7, Some(6), Some(("separate", 6))),
     ] {
         let answer = stream.append_entries(append(indexes, committed), RPCOption::new(Duration::ZERO));
         answer.await.unwrap();
@@ -338,6 +340,6 @@ async fn a_group_in_which_nothing_happens_wakes_nobody() {
     tokio::time::resume();
     // The runtime looks at so long a timer a few times.
     let wake_ups = wake_ups() - before;
-    assert!(wake_ups < 50, "{wake_ups} in ten minutes");
+    assert!(wake_ups < 50, "{wake_ups} wakeups in ten minutes");
     assert!(group.stop().await);
 }

@@ -88,7 +88,7 @@ impl GroupParts {
 
 /// Why a group does not start, or has ended. It may be started anew.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("the group of partition {partition} does not work: {why}")]
+#[error("the Raft group of partition {partition} failed: {why}")]
 pub struct GroupFailure {
     /// Which.
     pub partition: PartitionId,
@@ -162,7 +162,8 @@ impl Group {
         let state = log.get_log_state().await.map_err(|error| failed(&error))?;
         // Openraft would not notice.
         if state.last_purged_log_id.map(|id| id.index) > applied.last.map(|id| id.index.0) {
-            let why = "its log begins after what was applied: entries in between are lost; remove the node and add it again";
+            let why = "entries between the last applied entry and the start of the log are lost; \
+                 remove the node and add it again";
             return Err(GroupFailure {
                 partition,
                 why: why.to_owned(),
@@ -330,7 +331,7 @@ impl Group {
         let _ = self
             .raft
             .wait(Some(marked))
-            .metrics(is_marked, "the log may be cut")
+            .metrics(is_marked, "snapshot before log truncation")
             .await;
         let _ = self.raft.trigger().purge_log(applied.index.min(index)).await;
     }
@@ -358,7 +359,9 @@ impl Group {
         let vote = vote.map_err(|error| failed(error.to_string()))?;
         match epoch_of(&vote) {
             Some(epoch) if epoch.leader == self.own && !vote.committed => Ok(()),
-            _ => Err(failed(format!("it does not stand: its vote is {vote}"))),
+            _ => Err(failed(format!(
+                "this node did not become a candidate: its vote is {vote}"
+            ))),
         }
     }
 
@@ -392,7 +395,7 @@ impl Group {
                 let voted = tokio::spawn(async move { group.vote(rpc).await });
                 voted
                     .await
-                    .unwrap_or_else(|_| Err(NoAnswer("the node stops".to_owned())))
+                    .unwrap_or_else(|_| Err(NoAnswer("the node is shutting down".to_owned())))
             }
             GroupRequest::Snapshot { id, chunk } => {
                 let due = self.machine.stage(id, chunk).await;
@@ -422,7 +425,7 @@ impl Group {
             | GroupRequest::Pauses(_)
             | GroupRequest::Survey(_)
             | GroupRequest::Salvage { .. }
-            | GroupRequest::Committed(_) => Err(NoAnswer("this is not for openraft".to_owned())),
+            | GroupRequest::Committed(_) => Err(NoAnswer("the request is not a Raft RPC".to_owned())),
         }
     }
 
@@ -475,7 +478,8 @@ impl Group {
     }
 
     async fn vote(&self, rpc: VoteRequest<RaftNodeId>) -> Result<GroupAnswer, NoAnswer> {
-        let candidate = epoch_of(&rpc.vote).ok_or_else(|| NoAnswer("a vote for nobody".to_owned()))?;
+        let candidate =
+            epoch_of(&rpc.vote).ok_or_else(|| NoAnswer("the vote request has no candidate".to_owned()))?;
         let longer_log = self.longer_log_than(rpc.last_log_id);
         if longer_log.is_some() || !self.policy.may_vote(self.partition, candidate) {
             // With what this node has voted for, so that the candidate does not go on below it.

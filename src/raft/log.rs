@@ -427,7 +427,7 @@ fn decode_at(key: &[u8], value: &[u8]) -> Result<StoredEntry, DecodeError> {
     if entry.id.index == key.index {
         Ok(entry)
     } else {
-        let detail = format!("entry {} stands at {}", entry.id.index, key.index);
+        let detail = format!("entry {} is stored at index {}", entry.id.index, key.index);
         Err(DecodeError::new("a raft entry", detail))
     }
 }
@@ -452,12 +452,12 @@ fn half_open(range: &impl RangeBounds<u64>) -> (RaftIndex, RaftIndex) {
     (RaftIndex(first), RaftIndex(end))
 }
 
-#[expect(clippy::needless_pass_by_value, reason = "it is handed to `map_err`")]
+#[expect(clippy::needless_pass_by_value, reason = "used as an argument to `map_err`")]
 fn read_logs(error: ReadError) -> StorageError {
     StorageIoError::read_logs(AnyError::new(&error)).into()
 }
 
-#[expect(clippy::needless_pass_by_value, reason = "it is handed to `map_err`")]
+#[expect(clippy::needless_pass_by_value, reason = "used as an argument to `map_err`")]
 fn write_logs(error: StoreError) -> StorageError {
     StorageIoError::write_logs(AnyError::new(&error)).into()
 }

@@ -65,7 +65,7 @@ async fn an_entry_is_reported_after_its_sync_and_readable_when_it_is_written() {
     assert_eq!(all(&mut reader).await, entries(1, 0..2));
     assert!(
         (&mut append).now_or_never().is_none(),
-        "the committer has not said so"
+        "the committer has not reported completion yet"
     );
     group.complete(store.as_ref(), &result);
     append.await.unwrap();
@@ -276,7 +276,7 @@ async fn ranges_of_every_shape_are_read() {
         assert_eq!(log.try_get_log_entries(8..99).await.unwrap(), entries(1, 8..10));
         assert!(log.try_get_log_entries(5..5).await.unwrap().is_empty());
         assert!(log.try_get_log_entries(10..).await.unwrap().is_empty());
-        #[expect(clippy::reversed_empty_ranges, reason = "that is what is tested")]
+        #[expect(clippy::reversed_empty_ranges, reason = "the reversed range is under test")]
         let inverted = log.try_get_log_entries(5..3).await.unwrap();
         assert!(inverted.is_empty());
     }
@@ -320,7 +320,7 @@ async fn what_is_damaged_is_an_error_and_not_a_hole() {
     let other = encode_entry(&entry(1, 1).into());
     for (damage, expected) in [
         (&b"\x01"[..], "a raft entry cannot be decoded"),
-        (&other, "entry 1 stands at 2"),
+        (&other, "entry 1 is stored at index 2"),
     ] {
         let mut set = WriteSet::new();
         set.put(Family::Raft, &key.encode(), damage);

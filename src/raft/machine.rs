@@ -117,7 +117,7 @@ impl RaftStateMachine<GroupTypes> for StateMachine {
     async fn install_snapshot(&mut self, meta: &Meta, _: Box<SnapshotData>) -> Result<(), StorageError> {
         let stored = stored_applied(self.store.as_ref(), self.partition)?;
         if stored.last.map(LogId::from) < meta.last_log_id {
-            let error = AnyError::error("it was not put into its place");
+            let error = AnyError::error("the snapshot data was not installed");
             return Err(StorageIoError::write_snapshot(None, error).into());
         }
         self.applied = StoredApplied {

@@ -6,7 +6,10 @@
 mod changes;
 mod group;
 mod log;
-#[expect(clippy::result_large_err, reason = "openraft's error is what its traits want")]
+#[expect(
+    clippy::result_large_err,
+    reason = "openraft's traits require this error type"
+)]
 mod machine;
 mod network;
 mod ports;

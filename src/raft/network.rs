@@ -151,7 +151,7 @@ impl RaftPeer {
 
     fn member(&self) -> Result<MemberId, Unreachable> {
         let member = self.target.member();
-        member.ok_or_else(|| Unreachable::new(&NoAnswer("nobody has no address".to_owned())))
+        member.ok_or_else(|| Unreachable::new(&NoAnswer("the placeholder node ID has no address".to_owned())))
     }
 
     /// Tells the member what was agreed on apart from the request, and gives whether it did. Telling a node of many groups at once costs a
@@ -181,7 +181,7 @@ impl RaftPeer {
     }
 
     fn unexpected(&self) -> Unreachable {
-        let text = format!("{} has answered something else than was asked", self.target);
+        let text = format!("{} sent an unexpected response", self.target);
         Unreachable::new(&NoAnswer(text))
     }
 }
@@ -195,7 +195,7 @@ impl RaftNetwork<GroupTypes> for RaftPeer {
         // The log gives a former leader no entries, and openraft would send messages without any for ever. A member that has missed the
         // later term takes them, and gives nobody its vote while they come.
         if self.candidacy.is_over() {
-            return Err(Unreachable::new(&NoAnswer("this node leads no more".to_owned())).into());
+            return Err(Unreachable::new(&NoAnswer("this node is no longer the leader".to_owned())).into());
         }
         self.told.note(rpc.leader_commit.map(|id| id.index));
         let member = self.member()?;
@@ -291,11 +291,11 @@ impl RaftNetwork<GroupTypes> for RaftPeer {
             biased;
             sent = self.sending.send(member, vote.into()) => match sent {
                 Ok(vote) => {
-                    tracing::info!(%partition, %node, "a node was too far behind and was sent the whole partition");
+                    tracing::info!(%partition, %node, "sent a partition snapshot to a lagging node");
                     Ok(SnapshotResponse::new(vote.into()))
                 }
                 Err(error) => {
-                    tracing::warn!(%partition, %node, %error, "sending the whole partition failed; trying again");
+                    tracing::warn!(%partition, %node, %error, "failed to send a partition snapshot; retrying");
                     Err(Unreachable::new(&error).into())
                 }
             },

@@ -43,7 +43,7 @@ impl Mesh {
     fn target(&self, target: RaftNodeId) -> Result<Group, Unreachable> {
         let links = self.0.lock().unwrap();
         let group = links.running.get(&target).cloned();
-        group.ok_or_else(|| Unreachable::new(&std::io::Error::other("it does not run")))
+        group.ok_or_else(|| Unreachable::new(&std::io::Error::other("the target is not running")))
     }
 }
 
@@ -87,7 +87,7 @@ impl RaftNetwork<GroupTypes> for Link {
         _: RPCOption,
     ) -> Result<SnapshotResponse<RaftNodeId>, StreamingError<GroupTypes, openraft::error::Fatal<RaftNodeId>>>
     {
-        Err(Unreachable::new(&std::io::Error::other("no snapshots here")).into())
+        Err(Unreachable::new(&std::io::Error::other("snapshots are not supported in this test")).into())
     }
 }
 
@@ -265,5 +265,8 @@ async fn a_log_that_is_purged_beyond_what_is_applied_is_loaded_without_a_word() 
         .unwrap();
     assert_eq!(state.committed, Some(id(1, 4)));
     let after = log.try_get_log_entries(5..).await.unwrap();
-    assert!(after.is_empty(), "what is to be applied next is gone");
+    assert!(
+        after.is_empty(),
+        "the next entries to apply should have been purged"
+    );
 }

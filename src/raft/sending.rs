@@ -82,5 +82,5 @@ fn no_answer(error: impl std::error::Error) -> NoAnswer {
 }
 
 fn unexpected(member: MemberId) -> NoAnswer {
-    NoAnswer(format!("{member} has answered something else than was asked"))
+    NoAnswer(format!("{member} sent an unexpected response"))
 }

@@ -94,7 +94,7 @@ impl Watch {
         let state = self.group.raft.metrics().borrow().running_state.clone();
         Err(GroupFailure {
             partition: self.group.partition,
-            why: state.map_or_else(|error| error.to_string(), |()| "it was stopped".to_owned()),
+            why: state.map_or_else(|error| error.to_string(), |()| "the group was stopped".to_owned()),
         })
     }
 }

@@ -98,7 +98,7 @@ impl MultiRaft {
     }
 
     fn connections(&self) -> Result<&PeerConnections, CallError> {
-        let starts = || CallError::new("this node starts".to_owned(), false);
+        let starts = || CallError::new("this node is starting".to_owned(), false);
         self.connections.get().ok_or_else(starts)
     }
 
@@ -214,13 +214,13 @@ impl MultiRaft {
             let request = GroupRequest::Execute(request);
             let GroupAnswer::Executed(answer) = self.ask_group(node, partition, &request, timeout).await?
             else {
-                let reason = "it has answered something else than was asked";
+                let reason = "the node sent an unexpected response";
                 return Err(CallError::new(reason.to_owned(), true));
             };
             Ok(answer)
         });
         let (Asked::ToWrite(partition) | Asked::AsLeader(partition)) = asked else {
-            let silent = || Err(CallError::new(format!("{node} is not heard any more"), true));
+            let silent = || Err(CallError::new(format!("{node} is no longer reachable"), true));
             return self.while_heard(node, calling).await.unwrap_or_else(silent);
         };
         if let Some(answered) = self.while_leading(partition, node, calling.as_mut()).await {
@@ -228,7 +228,9 @@ impl MultiRaft {
         }
         // It may have handed over in order, and says so; or it is gone, and nobody knows what it has still done.
         tokio::time::timeout(FAREWELL, calling).await.unwrap_or_else(|_| {
-            let reason = format!("{node} was lost while it had the request; another node leads now");
+            let reason = format!(
+                "{node} stopped responding while handling the request; another node is now the leader"
+            );
             Err(CallError::new(reason, true))
         })
     }

@@ -59,7 +59,7 @@ impl Asker {
 async fn asked(node: &mut OtherEnd) -> CallRequest {
     match next_message(&mut node.calls).await {
         Some(Message::Requests(mut requests)) => requests.remove(0),
-        other => panic!("{other:?} is no request"),
+        other => panic!("expected a request, got {other:?}"),
     }
 }
 
@@ -90,7 +90,7 @@ async fn who_is_asked_for_what_it_holds_is_given_up_when_it_is_not_heard_any_mor
     let _unanswered = asker.others[0].questions.recv().await.unwrap();
     asker.node.clock.set_ms(10_000);
     let error = asking.await.unwrap().unwrap_err();
-    assert_eq!(error.reason, "us-2 is not heard any more");
+    assert_eq!(error.reason, "us-2 is no longer reachable");
 }
 
 #[tokio::test(start_paused = true)]

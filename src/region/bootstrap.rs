@@ -211,7 +211,7 @@ impl Running {
                 }
             }
             Err(error) => {
-                tracing::error!(own = %self.parts.own, %error, "asking a node about the bootstrap failed");
+                tracing::error!(own = %self.parts.own, %error, "bootstrap query task failed");
                 self.under_way.clear();
             }
         }
@@ -227,7 +227,7 @@ impl Running {
         let own = self.parts.own;
         match &state {
             BootstrapState::NoRecord(Some(initiator)) => {
-                tracing::info!(%own, %initiator, "this node waits to be bootstrapped");
+                tracing::info!(%own, %initiator, "waiting for the initiator to bootstrap the region");
             }
             BootstrapState::NoRecord(None) => {}
             BootstrapState::Recorded(record) => {
@@ -258,7 +258,7 @@ impl Running {
             .map(|(node, why)| format!("{node} ({why})"))
             .collect();
         let own = self.parts.own;
-        tracing::info!(%own, "this node does not take part in its region yet, and does not serve; it waits for {}", waiting.join(", "));
+        tracing::info!(%own, "this node has not joined its region and is not serving requests yet; waiting for {}", waiting.join(", "));
     }
 }
 
@@ -269,7 +269,7 @@ async fn ask(connection: &dyn Connection, node: NodeId) -> Option<BootstrapAnswe
         // Each speaks for itself.
         Ok(Ok(answer)) => (answer.member.node == node).then_some(answer),
         Ok(Err(error)) => {
-            tracing::debug!(%node, %error, "a node of this region has not answered about the bootstrap");
+            tracing::debug!(%node, %error, "bootstrap query to a peer failed");
             None
         }
         Err(_) => None,
@@ -278,8 +278,8 @@ async fn ask(connection: &dyn Connection, node: NodeId) -> Option<BootstrapAnswe
 
 async fn ask_on(connection: &dyn Connection) -> Result<BootstrapAnswer, ConnectionError> {
     let mut stream = open(connection, &Message::AskBootstrap).await?;
-    match next(stream.receiver.as_mut(), "an answer about the bootstrap").await? {
+    match next(stream.receiver.as_mut(), "a bootstrap response").await? {
         Message::Bootstrap(answer) => Ok(answer),
-        other => Err(unexpected(&other, "an answer about the bootstrap")),
+        other => Err(unexpected(&other, "a bootstrap response")),
     }
 }

@@ -258,10 +258,10 @@ mod tests {
         assert!(!queue.add(a, upto(1, 8)));
         assert!(!queue.add(a, upto(2, 3)));
         assert!(!queue.add(a, upto(1, 9)));
-        assert!(queue.add(b, upto(1, 9)), "each member is told by itself");
+        assert!(queue.add(b, upto(1, 9)), "each member has its own sender task");
         assert_eq!(queue.take(a), Some(vec![upto(1, 9), upto(2, 3)]));
         assert_eq!(queue.take(a), None);
-        assert!(queue.add(a, upto(1, 10)), "whoever has told before has ended");
+        assert!(queue.add(a, upto(1, 10)), "the previous sender task has exited");
     }
 
     #[tokio::test(start_paused = true)]
@@ -297,7 +297,7 @@ mod tests {
         queue.take(a);
         queue.add(a, upto(1, 10));
         queue.add(a, upto(2, 3));
-        assert!(!is_awaited(a), "it has heard what it waited for");
+        assert!(!is_awaited(a), "the awaited index was already sent");
         queue.hurry(a.node, PartitionId(2), RaftIndex(3));
         assert!(is_awaited(a));
     }

@@ -137,7 +137,7 @@ pub(super) async fn give_up(raft: &MultiRaft, partition: PartitionId) {
     let leader = raft.told_to_leave(partition).await;
     if let Some(vote) = leader {
         while let Err(error) = remove(context, partition, vote).await {
-            tracing::warn!(%region, %partition, %error, "a copy that this node has no part in any more cannot be removed; trying again");
+            tracing::warn!(%region, %partition, %error, "failed to remove an obsolete replica; retrying");
             tokio::time::sleep(Duration::from_millis(limits::STORE_REOPEN_INTERVAL_MS)).await;
             wait_for_store(context, partition).await;
         }
@@ -158,7 +158,7 @@ pub(super) async fn give_up(raft: &MultiRaft, partition: PartitionId) {
 async fn wait_for_store(context: &NodeContext, partition: PartitionId) {
     while let Err(error) = flush(context).await {
         let region = context.identity.region;
-        tracing::warn!(%region, %partition, %error, "a copy that is to go waits for the store");
+        tracing::warn!(%region, %partition, %error, "replica removal is waiting for the store to recover");
         tokio::time::sleep(Duration::from_millis(limits::STORE_REOPEN_INTERVAL_MS)).await;
     }
 }

@@ -43,7 +43,7 @@ pub(super) async fn hand_over(raft: Arc<MultiRaft>, group: Group, next: MemberId
         if tokio::time::Instant::now() > deadline {
             let (region, now) = (raft.context.identity.region, raft.now());
             raft.lock().liveness.declined(now, next);
-            tracing::info!(%region, %partition, next = %next.node, "the partition was not handed over; whoever can leads it next");
+            tracing::info!(%region, %partition, next = %next.node, "leadership transfer timed out; falling back to a regular election");
             // In this leadership it has no leases any more.
             if !group.step_down(next).await {
                 raft.resume(&group, epoch);

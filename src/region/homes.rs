@@ -102,7 +102,7 @@ impl MultiRaft {
                 Err(why) => why,
             };
             if self.now().after(begun) > ASKING_TIMEOUT {
-                let reason = format!("partition {partition}, which {leader} leads: {why}");
+                let reason = format!("partition {partition}, led by {leader}: {why}");
                 return Err(RegionError::unavailable(reason));
             }
             sleep(LEADER_PAUSE).await;
@@ -114,7 +114,7 @@ impl MultiRaft {
             let drained = timeout(DRAIN_TIMEOUT, self.drain_home(partition)).await;
             let drained = drained.map_err(|_| {
                 format!(
-                    "not all has ended within {} s that it had begun",
+                    "in-flight writes did not finish within {} s",
                     DRAIN_TIMEOUT.as_secs()
                 )
             })?;
@@ -123,8 +123,8 @@ impl MultiRaft {
         let asked = self.ask_group(leader, partition, &GroupRequest::DrainHome, DRAIN_TIMEOUT);
         match asked.await.map_err(|error| error.reason)? {
             GroupAnswer::HomeDrained(vector) => Ok(vector),
-            GroupAnswer::NotLeader(_) => Err("it does not lead it any more".to_owned()),
-            _ => Err("it has answered something else than was asked".to_owned()),
+            GroupAnswer::NotLeader(_) => Err("the node is no longer the leader".to_owned()),
+            _ => Err("the node sent an unexpected response".to_owned()),
         }
     }
 

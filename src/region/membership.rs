@@ -123,7 +123,7 @@ impl MultiRaft {
     pub async fn change_node(&self, node: NodeId, change: NodeChange) -> Result<(), ChangeNodeError> {
         let changed = tokio::time::timeout(CHANGE_DEADLINE, self.try_change_node(node, change)).await;
         changed.unwrap_or_else(|_| {
-            let text = format!("nobody has answered within {} s", CHANGE_DEADLINE.as_secs());
+            let text = format!("no response within {} s", CHANGE_DEADLINE.as_secs());
             Err(ChangeNodeError::Unknown(text))
         })
     }
@@ -137,7 +137,7 @@ impl MultiRaft {
                 .map_err(|error| match was_asked {
                     // Who says that it does not lead may have appended the change before it was deposed.
                     true => {
-                        ChangeNodeError::Unknown("the leader was lost, and no other one is known".to_owned())
+                        ChangeNodeError::Unknown("the leader was lost and no new leader is known".to_owned())
                     }
                     false => ChangeNodeError::NoLeader(error.to_string()),
                 })?;
@@ -152,7 +152,7 @@ impl MultiRaft {
                     GroupAnswer::NodeChanged(changed) => Some(changed),
                     GroupAnswer::NotLeader(_) => None,
                     _ => {
-                        let text = format!("{leader} has answered something else than was asked");
+                        let text = format!("{leader} sent an unexpected response");
                         return Err(ChangeNodeError::Unknown(text));
                     }
                 }
@@ -217,7 +217,8 @@ impl MultiRaft {
         self.store_expelled(is_expelled);
         if is_expelled && !was_expelled {
             let region = self.context.identity.region;
-            tracing::error!(%region, own = %self.own, "this node was removed from its region, and answers no more: stop it; to add it again, empty its data folder first");
+            tracing::error!(%region, own = %self.own, "this node was removed from its region and no longer serves requests: stop it; \
+                 to add it again, first empty its data directory");
         }
     }
 
@@ -248,10 +249,10 @@ impl MultiRaft {
             return;
         }
         while let Err(error) = self.catch_up_with_leader(REGION_GROUP).await {
-            tracing::info!(%region, %error, "hearing of the region takes its time");
+            tracing::info!(%region, %error, "still catching up with the region's membership; retrying");
             tokio::time::sleep(Duration::from_secs(1)).await;
         }
-        tracing::info!(%region, "this node serves, and gets copies of its partitions meanwhile");
+        tracing::info!(%region, "this node is serving requests while it receives its partition replicas");
     }
 
     /// None where this node does not lead the region's group.
@@ -272,7 +273,7 @@ impl MultiRaft {
         match group.set_role(member, role).await {
             Ok(()) => {
                 let region = self.context.identity.region;
-                tracing::info!(%region, %member, %role, "a node of the region was changed");
+                tracing::info!(%region, %member, %role, "changed a node's role in the region");
                 Some(Ok(()))
             }
             Err(ChangeError::NotLeader) => None,
@@ -392,6 +393,6 @@ pub(super) async fn carry_out(raft: Arc<MultiRaft>, due: Due) {
     raft.set_under_way(partition, false);
     if let Err(error) = done {
         let region = raft.context.identity.region;
-        tracing::info!(%region, %partition, %error, ?step, "the members of a group were not changed; trying again");
+        tracing::info!(%region, %partition, %error, ?step, "group membership change failed; retrying");
     }
 }

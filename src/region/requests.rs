@@ -58,8 +58,9 @@ impl MultiRaft {
             if let Some(lost) = self.lost_majority(partition) {
                 let lost: Vec<String> = lost.iter().map(ToString::to_string).collect();
                 return Err(RegionError::unavailable(format!(
-                    "this node does not hear {}: too few nodes of this region are left to agree on anything. Nothing was \
-                     done. It goes on by itself when they return; until then use another region, or read at eventual",
+                    "this node cannot reach {}: too few nodes in this region remain for a \
+                     quorum. Nothing was changed. Service resumes automatically when they return; \
+                     until then, use another region or read at eventual consistency",
                     lost.join(" and ")
                 )));
             }

@@ -78,7 +78,8 @@ impl GroupTasks {
         let all_left = async { while leaving.join_next().await.is_some() {} };
         if tokio::time::timeout_at(deadline, all_left).await.is_err() {
             let region = self.raft.context.identity.region;
-            tracing::warn!(%region, "not all partitions were handed over in time; others take them a second later");
+            tracing::warn!(%region, "not all leadership transfers finished in time; other nodes will take over \
+                 within about a second");
         }
         self.tasks.shutdown().await;
         let mut stopping = JoinSet::new();
@@ -216,7 +217,7 @@ async fn run(raft: Arc<MultiRaft>, partition: PartitionId) {
         if raft.is_leaving(partition) {
             continue;
         }
-        tracing::error!(%region, %partition, error = %failure, "a group has ended; it is started again");
+        tracing::error!(%region, %partition, error = %failure, "Raft group stopped; restarting it");
         raft.context.groups.counts.restarts.note();
         // `>`: one that has worked for a while begins anew.
         if raft.now().after(since) > RESTART_PAUSE_MAX {
@@ -228,7 +229,7 @@ async fn run(raft: Arc<MultiRaft>, partition: PartitionId) {
         // give out the same log id twice.
         while let Err(error) = flush(&raft.context).await {
             let error = error_chain(&error);
-            tracing::warn!(%region, %partition, %error, "a group that has ended waits for the store");
+            tracing::warn!(%region, %partition, %error, "Raft group restart is waiting for the store to recover");
             tokio::time::sleep(Duration::from_millis(limits::STORE_REOPEN_INTERVAL_MS)).await;
         }
     }

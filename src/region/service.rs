@@ -41,9 +41,9 @@ impl MultiRaft {
     ) -> Result<Bytes, AnswerError> {
         let request = GroupRequest::decode(&body).map_err(|error| AnswerError(error_chain(&error)))?;
         if let Some(speaker) = request.speaker().filter(|speaker| speaker.node() != Some(from)) {
-            let detail = format!("it speaks as {speaker} in the group of partition {partition}");
+            let detail = format!("it claims to be {speaker} in the Raft group of partition {partition}");
             self.context.breaches.note(Breach::OtherName, &from, &detail);
-            return Err(AnswerError(format!("{from} was refused: {detail}")));
+            return Err(AnswerError(format!("{from} was rejected: {detail}")));
         }
         let answer = match request {
             GroupRequest::Health => GroupAnswer::Health(self.own_health()),
@@ -73,7 +73,9 @@ impl MultiRaft {
             | GroupRequest::Snapshot { .. }
             | GroupRequest::Install { .. }) => {
                 let group = self.group(partition).ok_or_else(|| {
-                    AnswerError(format!("the group of partition {partition} does not run here"))
+                    AnswerError(format!(
+                        "the Raft group of partition {partition} is not running on this node"
+                    ))
                 })?;
                 let answer = group.answer(request).await;
                 let answer = answer.map_err(|NoAnswer(why)| AnswerError(why))?;
@@ -97,7 +99,7 @@ impl GroupNetwork for MultiRaft {
         timeout: Duration,
     ) -> Result<GroupAnswer, NoAnswer> {
         if self.context.nodes.incarnation(&member.node) != Some(member.incarnation) {
-            let text = format!("{member} is not there, or its disk is another one now");
+            let text = format!("{member} is not connected, or its disk has been replaced");
             return Err(NoAnswer(text));
         }
         let last = match &request {
@@ -216,7 +218,7 @@ impl ToPartition {
     fn send(&self, message: PartitionMessage) -> Result<(), NotApplied> {
         let is_closed = self.is_closed.read();
         if *is_closed {
-            return Err(NotApplied("the group has ended on this node".to_owned()));
+            return Err(NotApplied("the Raft group has stopped on this node".to_owned()));
         }
         match self.handle.send(message) {
             true => Ok(()),
@@ -237,7 +239,7 @@ impl ToPartition {
 }
 
 fn has_failed() -> NotApplied {
-    NotApplied("the partition has failed and is started again".to_owned())
+    NotApplied("the partition failed and is restarting".to_owned())
 }
 
 #[async_trait]
@@ -278,7 +280,7 @@ impl GroupMachine for ToPartition {
     async fn install(&self, id: SnapshotId, upto: Option<RaftIndex>) -> Result<(), NotApplied> {
         let receiver = self.take_receiver(id);
         let receiver =
-            receiver.ok_or_else(|| NotApplied("the chunks are not all there: send them again".to_owned()))?;
+            receiver.ok_or_else(|| NotApplied("the snapshot is incomplete: resend its chunks".to_owned()))?;
         let (done, installed) = tokio::sync::oneshot::channel();
         let snapshot = Arrived {
             receiver: Box::new(receiver),

@@ -37,7 +37,8 @@ impl Links {
             let is_equal = own == *theirs;
             if peer.link.compared(*partition, is_equal) && !is_equal {
                 let (region, node) = (self.context.identity.region, peer.link.peer());
-                tracing::error!(own = %region, peer = %node.region, node = %node.node, %partition, "data have diverged: the digests of a partition differ at equal vectors; comparing the rows");
+                tracing::error!(own = %region, peer = %node.region, node = %node.node, %partition, "data has diverged: partition digests differ at equal version vectors; \
+                     comparing the rows");
             }
         }
         Ok(())
@@ -66,16 +67,16 @@ mod tests {
         let differing = || node.context.peers[0].differing_partitions();
         let hear = |told: &Told, sum| node.links.compare(&peer, &[(P, sum), (Q, 7)], told);
         hear(&told, 8).unwrap();
-        assert_eq!(differing(), 0, "it has told no vectors");
+        assert_eq!(differing(), 0, "the peer has reported no version vectors");
         told.tell(P, vector(&[dot("eu", 6)]));
         told.tell(Q, vector(&[dot("eu", 5)]));
         hear(&told, 8).unwrap();
-        assert_eq!(differing(), 0, "the node lacks a change");
+        assert_eq!(differing(), 0, "the local node is missing a change");
         told.tell(P, vector(&[dot("eu", 5)]));
         hear(&told, 8).unwrap();
         assert_eq!(differing(), 1);
         hear(&told, 7).unwrap();
-        assert_eq!(differing(), 0, "it was repaired");
+        assert_eq!(differing(), 0, "the divergence was repaired");
         let beyond = [(PartitionId(2), 7)];
         assert!(node.links.compare(&peer, &beyond, &told).is_err());
     }

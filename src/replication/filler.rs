@@ -52,7 +52,7 @@ const WAITED_FOR_MS_MAX: u64 = 10_000;
 enum FillError {
     #[error(transparent)]
     Rows(#[from] AskRowsError),
-    #[error("the partition did not take them: {0}")]
+    #[error("the partition rejected the rows: {0}")]
     NotTaken(String),
 }
 
@@ -179,12 +179,12 @@ impl Filler {
                     Ok(Ok(identity)) => identity,
                     Ok(Err(error)) => {
                         let error = error_chain(&error);
-                        tracing::warn!(region = %own.region, %error, "a new incarnation could not be stored; trying again");
+                        tracing::warn!(region = %own.region, %error, "failed to store the new incarnation; retrying");
                         return;
                     }
                     Err(_) => return, // The runtime stops.
                 };
-                tracing::warn!(region = %own.region, incarnation = identity.incarnation.0, %why, "this region goes on as a new incarnation");
+                tracing::warn!(region = %own.region, incarnation = identity.incarnation.0, %why, "this region is continuing as a new incarnation");
                 identity.incarnation
             }
         };
@@ -326,7 +326,7 @@ impl Filler {
         let beginning = beginning.map(|partition| self.take(*partition, RowsStep::BeginEmpty));
         let begun = join_all(beginning).await.into_iter().collect::<Result<(), _>>();
         if let Err(error) = begun {
-            tracing::warn!(region = %self.context.identity.region, %error, "beginning with no data failed; trying again");
+            tracing::warn!(region = %self.context.identity.region, %error, "failed to initialize empty partitions; retrying");
             return false;
         }
         let filling = sources.into_iter().filter(|(partition, ..)| is_own(partition));
@@ -383,11 +383,11 @@ impl Filler {
             Ok(rows) => {
                 self.context.filling().note_filled(*rows);
                 self.context.filling().last_error = None;
-                tracing::info!(%region, %partition, %source, rows, "a partition has got its rows from another region");
+                tracing::info!(%region, %partition, %source, rows, "resynced a partition");
             }
             Err(error) => {
                 let error = error_chain(error);
-                tracing::warn!(%region, %partition, %source, %error, "a partition did not get its rows; trying again");
+                tracing::warn!(%region, %partition, %source, %error, "partition resync failed; retrying");
                 self.context.filling().last_error = Some(error);
             }
         }
@@ -397,7 +397,7 @@ impl Filler {
     /// Has the partition take a step, which is durable then.
     async fn take(&self, partition: PartitionId, step: RowsStep) -> Result<(), FillError> {
         let (done, mut taken) = oneshot::channel();
-        let failed = || FillError::NotTaken("it has failed and is started again".to_owned());
+        let failed = || FillError::NotTaken("it failed and is restarting".to_owned());
         let take = PartitionMessage::Maintain(Maintenance::TakeRows(step), Some(done));
         if !self.partitions[usize::from(partition.0)].send(take) {
             return Err(failed());
@@ -414,7 +414,7 @@ impl Filler {
                 .without_majority
                 .contains(&partition)
             {
-                let why = "too few nodes of its group are heard".to_owned();
+                let why = "its Raft group has no reachable quorum".to_owned();
                 return Err(FillError::NotTaken(why));
             }
         }

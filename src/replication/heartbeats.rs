@@ -71,7 +71,7 @@ impl Links {
             told.leads = Some(Arc::new(leads));
         }
         let Some(leads) = told.leads.clone() else {
-            let why = "the first one does not say what its node leads";
+            let why = "the first heartbeat must list the partitions that its node leads";
             return Err(DecodeError::new("a heartbeat", why));
         };
         peer.region.heard(

@@ -73,7 +73,7 @@ async fn a_promise_counts_for_what_its_node_leads() {
     assert_eq!(
         through(&node, Q),
         (Hlc::ZERO, None),
-        "neither the stamp nor the moment"
+        "neither the timestamp nor the tick should advance"
     );
     // What it leads holds until it tells otherwise.
     hear(&node, "eu-1", &mut told, &[], promise(150, None)).unwrap();
@@ -165,7 +165,7 @@ async fn only_a_leader_catches_up_with_what_is_missing() {
     assert_eq!(
         fetched(&node, P).await,
         [],
-        "ap may be about to connect and to send it itself"
+        "ap may still connect and ship the commits itself"
     );
     node.clock.set_ms(limits::STUCK_AFTER_MS);
     hear(&node, "eu-1", &mut told, &has, promise(2, None)).unwrap();
@@ -207,7 +207,11 @@ async fn a_node_among_several_has_lost_something_only_if_it_leads_and_goes_on_le
         }
         last
     };
-    assert_eq!(hear_until(&node, 0, 10_000).await, [], "it is behind");
+    assert_eq!(
+        hear_until(&node, 0, 10_000).await,
+        [],
+        "a follower may simply be lagging"
+    );
     node.lead(P, Term::first_of(has[0].replica.incarnation).0, 0);
     let limit = limits::OWN_LOSS_AFTER_MS;
     let doubtful = [(eu(), vector(&[earlier]))];

@@ -56,7 +56,9 @@ impl Links {
     ) -> Result<(), ConnectionError> {
         for (partition, encoded) in batch::unpack(packed)?.parts {
             let Some(handle) = self.partitions.get(usize::from(partition.0)) else {
-                return Err(DecodeError::new("a batch", "it names a partition that does not exist").into());
+                return Err(
+                    DecodeError::new("a batch", "it refers to a partition that does not exist").into(),
+                );
             };
             let refuse = |reason, detail| {
                 let vector = self.context.partitions.view(partition).vector;
@@ -65,8 +67,8 @@ impl Links {
             // Whoever leads it takes them in, and all others get them from there. This node would keep them waiting for ever.
             if !self.context.groups.leads(partition) {
                 let detail = match self.context.groups.leader(partition) {
-                    Some(leader) => format!("{leader} leads it"),
-                    None => "nobody is known to lead it".to_owned(),
+                    Some(leader) => format!("{leader} leads the partition"),
+                    None => "the partition has no known leader".to_owned(),
                 };
                 refuse(RewindReason::NotLeader, detail);
                 continue;
@@ -88,7 +90,7 @@ impl Links {
                 commits,
                 permit,
             }) {
-                let restarting = "this partition has failed here and is started again";
+                let restarting = "the partition failed on this node and is restarting";
                 match self.context.partitions.view(partition).stopped {
                     Some(why) => refuse(RewindReason::Poison, why),
                     None => refuse(RewindReason::Storage, restarting.to_owned()),
@@ -108,7 +110,7 @@ impl Links {
         let first = origins.position(|origin| origin.region != peer.region)?;
         let (region, origin) = (peer.region, commits[first].commit.origin);
         commits.truncate(first);
-        let detail = format!("{region} has sent changes of {origin} that it was not asked for");
+        let detail = format!("{region} sent unsolicited changes from {origin}");
         self.context.breaches.note(Breach::ForeignChanges, &peer, &detail);
         Some(detail)
     }

@@ -64,7 +64,7 @@ async fn commits_of_a_partition_that_is_led_elsewhere_are_refused() {
     let rewinds = offer(&node).await;
     assert_eq!(
         rewinds,
-        [(Q, RewindReason::NotLeader, "us-2 leads it".to_owned())]
+        [(Q, RewindReason::NotLeader, "us-2 leads the partition".to_owned())]
     );
     assert_eq!(offered(&node).await, [1, 0]);
 }
@@ -129,7 +129,10 @@ async fn what_a_node_has_told_goes_with_its_last_connection() {
     });
     peer.link.set_leads(Arc::new(leads(&[(P, 50)])));
     assert!(!peer.link.remove_inbound(connections[0]));
-    assert!(peer.link.leads().contains(P), "another one stands");
+    assert!(
+        peer.link.leads().contains(P),
+        "the second connection is still open"
+    );
     assert!(peer.link.remove_inbound(connections[1]));
     assert!(!peer.link.leads().contains(P));
 }

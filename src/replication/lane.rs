@@ -99,19 +99,20 @@ impl LaneReceipts {
         match reason {
             RewindReason::Clock => {
                 if !link.is_quarantined(now) {
-                    tracing::warn!(%own, %peer, %node, %partition, %detail, "link quarantined: stamps from the future are refused");
+                    tracing::warn!(%own, %peer, %node, %partition, %detail, "link quarantined: rejecting timestamps from the future");
                 }
                 link.quarantine(
                     now.plus(QUARANTINE),
-                    format!("commits of {peer} refused: {detail}"),
+                    format!("rejected commits from {peer}: {detail}"),
                 );
             }
             RewindReason::Poison => {
-                tracing::error!(%own, %peer, %node, %partition, %detail, "a commit cannot be applied: this partition's lane stops, the others go on");
+                tracing::error!(%own, %peer, %node, %partition, %detail, "failed to apply a commit: replication of this partition stops; other \
+                     partitions continue");
                 link.note_error(format!("partition {partition} stopped: {detail}"), false);
             }
             RewindReason::Full | RewindReason::Storage | RewindReason::NotLeader => {
-                tracing::debug!(%own, %peer, %node, %partition, ?reason, %detail, "a commit was put off");
+                tracing::debug!(%own, %peer, %node, %partition, ?reason, %detail, "deferred a commit");
             }
         }
     }

@@ -100,7 +100,7 @@ impl PeerService for Links {
             return Err(ConnectionError::Paused(self.context.identity.region));
         }
         let handle = self.shipper(&link.peer());
-        let handle = handle.expect("there is a shipper for each node of the configuration");
+        let handle = handle.expect("every configured node has a shipper");
         shipper::carry(handle, control, lanes).await
     }
 
@@ -175,7 +175,7 @@ impl PeerService for Links {
                 };
                 if let Err(error) = serve_fetch::serve(context, &mut stream, &span).await {
                     let (own, error) = (context.identity.region, error_chain(&error));
-                    tracing::warn!(%own, peer = %theirs.region, %error, "a request for missing commits was not answered");
+                    tracing::warn!(%own, peer = %theirs.region, %error, "failed to serve a request for missing commits");
                 }
             }
             Message::AskVectors { partitions } => {
@@ -189,7 +189,7 @@ impl PeerService for Links {
             asked @ (Message::AskRows { .. } | Message::AskDigest { .. }) => {
                 serve_rows::serve(context, theirs.region, asked, &mut stream).await;
             }
-            other => return Err(unexpected(&other, "a lane or a question")),
+            other => return Err(unexpected(&other, "a lane or a query")),
         }
         Ok(())
     }

@@ -22,7 +22,7 @@ use crate::wire::messages::{Commits, Message};
 pub(super) enum ServeFetchError {
     #[error(transparent)]
     Link(#[from] LinkError),
-    #[error("broken protocol: {0}")]
+    #[error("protocol violation: {0}")]
     Decode(#[from] DecodeError),
     #[error("reading the log failed")]
     Read(#[from] ReadError),
@@ -44,7 +44,7 @@ pub(super) async fn serve(
     span: &FetchSpan,
 ) -> Result<(), ServeFetchError> {
     if span.partition.0 >= context.identity.partitions.get() {
-        return Err(DecodeError::new("a fetch", "it names a partition that does not exist").into());
+        return Err(DecodeError::new("a fetch", "it refers to a partition that does not exist").into());
     }
     let mut packer = Packer::new(context.replication.compression_level);
     let mut next = span.first_seq;

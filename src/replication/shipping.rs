@@ -142,7 +142,7 @@ fn take_note(context: &NodeContext, outbox: &mut Outbox, read: Vec<ReadPart>, re
             Ok(Found::Lacks(first)) => {
                 if outbox.lacks(partition) {
                     let own = context.identity.region;
-                    tracing::warn!(%own, %partition, replica = %first.replica, first_seq = first.seq, "the log no longer has what a peer needs: it needs a resync");
+                    tracing::warn!(%own, %partition, replica = %first.replica, first_seq = first.seq, "the log no longer contains commits that a peer needs: the peer requires a resync");
                 }
             }
             Err(error) => {

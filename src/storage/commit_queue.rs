@@ -92,7 +92,7 @@ impl CommitQueue {
                 break;
             }
             bytes += next.set.size_bytes();
-            let next = waiting.submitted.pop_front().expect("it was looked at just now");
+            let next = waiting.submitted.pop_front().expect("the queue is not empty");
             batch.sets.push(next.set);
             batch.endings.push(Ending {
                 durability: next.durability,
@@ -216,9 +216,9 @@ impl CommitBatch {
 fn write(store: &dyn Store, sets: &[WriteSet], durability: Durability) -> Result<(), StoreError> {
     catch_unwind(AssertUnwindSafe(|| store.write(sets, durability))).unwrap_or_else(|panic| {
         let detail = format!("the store panicked: {}", panic_text(panic.as_ref()));
-        tracing::error!(detail, "a batch was not written");
+        tracing::error!(detail, "failed to write a batch");
         Err(StoreError::OutcomeUnknown {
-            path: PathBuf::from("the data folder"),
+            path: PathBuf::from("the data directory"),
             detail,
         })
     })
@@ -229,7 +229,7 @@ fn complete(done: Completion, result: Result<(), StoreError>) {
     if let Err(panic) = catch_unwind(AssertUnwindSafe(move || done(result))) {
         tracing::error!(
             panic = panic_text(panic.as_ref()),
-            "the completion of a write panicked"
+            "a write completion callback panicked"
         );
     }
 }

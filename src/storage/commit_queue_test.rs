@@ -68,7 +68,7 @@ fn a_batch_is_under_way_until_the_next_one_is_asked_for() {
     let queue = CommitQueue::default();
     let (sender, _outcomes) = mpsc::channel();
     submit(&queue, &sender, 0, 2);
-    assert_eq!(queue.batch_under_way(), None, "nobody has taken it");
+    assert_eq!(queue.batch_under_way(), None, "no batch has been taken yet");
     assert!(queue.take().is_some());
     let first = queue.batch_under_way();
     submit(&queue, &sender, 1, 2);

@@ -83,7 +83,7 @@ impl CommitterThread {
             && thread.thread().id() != std::thread::current().id()
             && thread.join().is_err()
         {
-            tracing::error!("the committer's thread panicked; writes that waited were not made");
+            tracing::error!("the committer thread panicked; queued writes were not applied");
         }
     }
 

@@ -56,7 +56,7 @@ fn closing_writes_what_waits_and_refuses_what_comes_later() {
 fn a_completion_that_panics_harms_nobody_else() {
     let committer = started();
     let (sender, outcomes) = mpsc::channel();
-    let bug = |_| panic!("a bug of the submitter, expected in this test");
+    let bug = |_| panic!("injected panic in a completion callback");
     committer.submit(put(), Durability::Synced, Box::new(bug));
     let done = move |result| sender.send(result).unwrap();
     committer.submit(put(), Durability::Synced, Box::new(done));

@@ -362,7 +362,10 @@ fn synced_writes_survive(lab: &mut dyn Lab) {
         put(lab.store(), &[round], b"value");
         let generation = lab.store().generation();
         let recovered = lab.store().recover().unwrap();
-        assert_eq!(recovered, generation, "there was nothing to recover from");
+        assert_eq!(
+            recovered, generation,
+            "recovering a healthy store should be a no-op"
+        );
         lab.reopen();
         assert_eq!(keys(lab.store(), b"", b"\xff").len(), usize::from(round) + 1);
     }

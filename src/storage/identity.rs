@@ -60,8 +60,9 @@ pub struct ExpectedIdentity {
 pub enum IdentityError {
     /// It belongs to somebody else.
     #[error(
-        "the data folder {folder} belongs to {what} {found}, and this process was started as {what} {expected}; \
-         start it with the data folder of {what} {expected} (or an empty one), or as {what} {found}"
+        "the data directory {folder} belongs to {what} {found}, but this process was started as \
+         {what} {expected}; start it with the data directory of {what} {expected} (or an empty \
+         one), or as {what} {found}"
     )]
     Other {
         /// The data folder.
@@ -75,8 +76,9 @@ pub enum IdentityError {
     },
     /// It was made for another number of partitions.
     #[error(
-        "the data folder {folder} has {found} partitions and the configuration says {expected}; the number is fixed when a \
-         cluster is created: set it back to {found}, or start with an empty data folder in a new cluster"
+        "the data directory {folder} has {found} partitions, but the configuration specifies \
+         {expected}; the count is fixed when a cluster is created: set it back to {found}, or \
+         start with an empty data directory in a new cluster"
     )]
     OtherPartitions {
         /// The data folder.
@@ -88,8 +90,8 @@ pub enum IdentityError {
     },
     /// A newer version of atoll wrote it.
     #[error(
-        "the data folder {folder} has format {found}, and this version of atoll reads formats up to {supported}; \
-         use the version of atoll that wrote it, or a newer one"
+        "the data directory {folder} has format {found}, but this version of atoll reads formats \
+         up to {supported}; use the version of atoll that wrote it, or a newer one"
     )]
     Newer {
         /// The data folder.
@@ -101,9 +103,9 @@ pub enum IdentityError {
     },
     /// A version of atoll wrote it whose records would be read as others now.
     #[error(
-        "the data folder {folder} has format {found}, and this version of atoll reads format {supported} only, which stores \
-         records in another way; use the version of atoll that wrote it, or start with empty data folders in \
-         all regions and write the data again"
+        "the data directory {folder} has format {found}, but this version of atoll reads only \
+         format {supported}, which stores records differently; use the version of atoll that \
+         wrote it, or start with empty data directories in all regions and reload the data"
     )]
     Older {
         /// The data folder.
@@ -115,8 +117,8 @@ pub enum IdentityError {
     },
     /// There are data but no identity.
     #[error(
-        "the data folder {folder} holds data but does not say whose; it is not a data folder of atoll, or is damaged: \
-         use another folder, or restore this one from a backup"
+        "the data directory {folder} contains data but no identity; it is corrupt or is not an \
+         atoll data directory: use another directory, or restore this one from a backup"
     )]
     Missing {
         /// The data folder.
@@ -124,7 +126,8 @@ pub enum IdentityError {
     },
     /// The identity cannot be understood.
     #[error(
-        "the identity of the data folder {folder} cannot be read ({text:?}); restore the folder from a backup"
+        "the identity of the data directory {folder} cannot be read ({text:?}); restore the \
+         directory from a backup"
     )]
     Unreadable {
         /// The data folder.
@@ -136,7 +139,7 @@ pub enum IdentityError {
         source: serde_json::Error,
     },
     /// The store failed.
-    #[error("the identity of the data folder {folder} could not be read or written")]
+    #[error("the identity of the data directory {folder} could not be read or written")]
     Store {
         /// The data folder.
         folder: PathBuf,
@@ -238,7 +241,7 @@ fn compare(folder: &Path, found: &Identity, expected: &ExpectedIdentity) -> Resu
 
 /// The bytes of an identity.
 pub(crate) fn encode(identity: &Identity) -> Vec<u8> {
-    serde_json::to_vec(identity).expect("a struct of names and numbers is always JSON")
+    serde_json::to_vec(identity).expect("an identity always serializes to JSON")
 }
 
 /// Reads what [`encode`] wrote.

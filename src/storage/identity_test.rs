@@ -68,10 +68,10 @@ fn a_folder_of_somebody_else_or_of_another_version_is_refused_in_words() {
         ("us-east\"", "eu-west\"", "belongs to region eu-west"),
         ("us-east-1", "us-east-2", "belongs to node us-east-2"),
         (":64", ":128", "has 128 partitions"),
-        (":4", ":3", "start with empty data folders"),
+        (":4", ":3", "start with empty data directories"),
         // Whatever else it says.
         (":4,", ":7,\"later\":{},", "reads formats up to 4"),
-        ("atoll", "UPPER", "restore the folder from a backup"),
+        ("atoll", "UPPER", "restore the directory from a backup"),
         (GOLDEN, "{}", "cannot be read"),
         (GOLDEN, "\u{fffd}", "cannot be read"),
     ] {

@@ -136,18 +136,22 @@ async fn a_chunk_goes_when_nobody_has_needed_it_for_the_grace_time() {
     let lab = Lab::new();
     let chunk = lab.put(b"a").await;
     lab.clock.pass(GRACE);
-    assert_eq!(lab.collect().await, 0, "nobody knows for how long it is unused");
+    assert_eq!(
+        lab.collect().await,
+        0,
+        "the first pass only marks the chunk as unused"
+    );
     lab.clock.pass(GRACE / 2);
     lab.set_needed(1, &[chunk], true);
     lab.clock.pass(GRACE);
     assert_eq!(lab.collect().await, 0);
     lab.set_needed(1, &[chunk], false);
-    assert_eq!(lab.collect().await, 0, "it was needed until now");
+    assert_eq!(lab.collect().await, 0, "the grace period should restart");
     lab.clock.pass(GRACE / 2);
     assert_eq!(lab.collect().await, 0);
     lab.clock.pass(GRACE / 2);
     let pin = lab.chunks.stored().pin(chunk);
-    assert_eq!(lab.collect().await, 0, "somebody reads it");
+    assert_eq!(lab.collect().await, 0, "the chunk is pinned");
     drop(pin);
     assert_eq!((lab.collect().await, lab.references()), (1, 0));
 }
@@ -167,9 +171,13 @@ async fn a_manifest_keeps_what_it_names_and_leaves_nothing_behind() {
     lab.collect().await;
     lab.clock.pass(GRACE);
     let pin = lab.chunks.stored().pin(manifest);
-    assert_eq!(lab.collect().await, 0, "somebody reads it");
+    assert_eq!(lab.collect().await, 0, "the manifest is pinned");
     drop(pin);
-    assert_eq!(lab.collect().await, 3, "all in one grace time");
+    assert_eq!(
+        lab.collect().await,
+        3,
+        "a manifest and its chunks share one grace period"
+    );
     assert_eq!((lab.put(b"a").await, lab.put(b"b").await), (a, b));
     // It may be needed again, by whoever has the same bytes.
     assert_eq!(lab.put_manifest(&[a, b]).await, manifest);
@@ -258,7 +266,7 @@ async fn what_rows_need_and_is_not_here_is_missing() {
     assert_eq!(
         missing().await,
         [absent],
-        "the manifest is here, and may be needed soon"
+        "a stored manifest may be referenced soon"
     );
     assert!(lab.chunks.lacking(vec![here, absent]).await.unwrap().is_empty());
     lab.set_needed(1, &[manifest], true);
@@ -322,7 +330,11 @@ async fn a_stopped_node_tells_what_is_missing_damaged_and_unused() {
     let lab = Lab { chunks, ..lab };
     let unused = lab.put(b"unused").await;
     lab.clock.pass(GRACE);
-    assert_eq!(lab.collect().await, 0, "it is noted");
+    assert_eq!(
+        lab.collect().await,
+        0,
+        "the first pass only marks the chunk as unused"
+    );
     lab.clock.pass(GRACE);
     let (here, absent) = (lab.put(b"here").await, ChunkId::of(b"absent"));
     let manifest = lab.put_manifest(&[here, absent]).await;
@@ -332,8 +344,12 @@ async fn a_stopped_node_tells_what_is_missing_damaged_and_unused() {
         let chunks = verify_chunks(data.path(), &rows, GRACE, now, find).unwrap();
         (chunks, findings)
     };
-    assert_eq!(verify().0.missing.count, 0, "no row needs it");
-    assert_eq!(verify().0.without_owner, 3, "noted or not");
+    assert_eq!(verify().0.missing.count, 0, "no row references the manifest");
+    assert_eq!(
+        verify().0.without_owner,
+        3,
+        "both marked and unmarked chunks count"
+    );
     lab.set_needed(1, &[manifest], true);
     let (chunks, findings) = verify();
     assert_eq!(
@@ -348,7 +364,7 @@ async fn a_stopped_node_tells_what_is_missing_damaged_and_unused() {
     let mut set = WriteSet::new();
     set.delete(Family::References, &key_of(here, Referrer::Manifest(manifest)));
     rows.write(&[set], Durability::Deferred).unwrap();
-    let lost = format!("nothing says that manifest {manifest} needs chunk {here}");
+    let lost = format!("the index has no reference from manifest {manifest} to chunk {here}");
     assert_eq!(verify().1, [lost]);
     std::fs::remove_dir_all(data.path().join("chunks")).unwrap();
     let (chunks, _) = verify();
@@ -392,7 +408,7 @@ impl Race {
                 let found = lab.chunks.stored().get(*chunk).await.unwrap();
                 assert!(
                     found.is_some_and(|found| found == content.as_bytes()),
-                    "{content} is gone in round {round} of {client}"
+                    "{content} is missing in round {round} of client {client}"
                 );
             }
             assert_eq!(lab.has(&needed).await, vec![true; needed.len()]);

@@ -221,7 +221,7 @@ impl RocksStore {
                 Ok(db) => drop(db),
                 Err(db) => {
                     *slot = Some(db);
-                    return Err(self.not_yet("scans are under way"));
+                    return Err(self.not_yet("scans are in progress"));
                 }
             }
         }
@@ -371,7 +371,7 @@ impl Store for RocksStore {
 
     fn check_writable(&self, bytes: u64) -> Result<(), StoreError> {
         if self.suspect.load(Ordering::Acquire) {
-            return Err(self.not_yet("a write has failed"));
+            return Err(self.not_yet("a write failed"));
         }
         self.reserve.check(bytes)
     }
@@ -392,7 +392,7 @@ impl Store for RocksStore {
             .admit_recovery(rocks_open::reopening_bytes(&self.folder))?;
         let interval = Duration::from_millis(limits::STORE_REOPEN_INTERVAL_MS);
         if last_attempt.is_some_and(|at| at.elapsed() < interval) {
-            return Err(self.not_yet("it was tried a moment ago"));
+            return Err(self.not_yet("the last reopen attempt was too recent"));
         }
         *last_attempt = Some(Instant::now());
         self.reopen()?;
@@ -426,7 +426,7 @@ impl Store for RocksStore {
         self.has_trimmed.store(true, Ordering::Release);
         Err(StoreError::Engine {
             path: self.folder.clone(),
-            detail: "a compaction has failed; db/LOG there says why".to_owned(),
+            detail: "a compaction failed; see db/LOG in the data directory for the cause".to_owned(),
         })
     }
 }
@@ -440,7 +440,7 @@ impl Drop for RocksStore {
         if !self.suspect.load(Ordering::Acquire)
             && let Err(error) = db.flush_wal(true)
         {
-            tracing::warn!(folder = %self.folder.display(), %error, "deferred writes may be lost: the log was not synced at the end");
+            tracing::warn!(folder = %self.folder.display(), %error, "failed to sync the write-ahead log at shutdown; deferred writes may be lost");
         }
         // Whoever opens the folder next must find it free.
         drop(wait_until_unshared(db));

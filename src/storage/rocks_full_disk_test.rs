@@ -59,7 +59,10 @@ fn what_was_removed_gives_its_space_back_where_the_disk_is_full() {
     let table_bytes = || store.engine_stats().unwrap().table_files_bytes;
     write_and_trim(&store, 20);
     store.reclaim().unwrap();
-    assert!(table_bytes() > 3_000_000, "there is space enough");
+    assert!(
+        table_bytes() > 3_000_000,
+        "no compaction should run while there is enough space"
+    );
     store.set_disk_reserve_bytes(u64::MAX);
     store.reclaim().unwrap();
     assert!(table_bytes() < 100_000, "{} bytes are left", table_bytes());
@@ -175,18 +178,18 @@ fn a_disk_fills_up_and_gets_space_again(memtable_bytes: usize) {
     let (error, acknowledged) = fill(&store, 0);
     println!("after {acknowledged} writes: {error}");
     assert!(matches!(error, StoreError::OutcomeUnknown { .. }), "{error}");
-    assert!(count(&store) >= acknowledged, "reads go on");
+    assert!(count(&store) >= acknowledged, "reads should still work");
     // Where there is too little space, recovery is not tried; were it tried and failed, reads would still go on.
     if store.recover().is_err() {
-        assert!(count(&store) >= acknowledged, "reads go on");
+        assert!(count(&store) >= acknowledged, "reads should still work");
         if store.reopen().is_err() {
-            assert!(count(&store) >= acknowledged, "reads go on");
+            assert!(count(&store) >= acknowledged, "reads should still work");
         }
     }
     fs::remove_file(&ballast).unwrap();
     let deadline = Instant::now() + Duration::from_secs(60);
     while let Err(error) = store.write(&[put_of(b"after", b"v")], Durability::Synced) {
-        println!("not yet: {error}");
+        println!("not recovered yet: {error}");
         assert!(Instant::now() < deadline, "{error}");
         std::thread::sleep(Duration::from_millis(200));
     }
@@ -229,7 +232,7 @@ fn a_reserve_keeps_the_disk_from_filling_up() {
     assert_eq!(
         count(&store),
         acknowledged,
-        "nothing of the refused write is there"
+        "the rejected write must not be applied"
     );
     assert_eq!(store.generation(), 1);
     drop(store);

@@ -55,7 +55,7 @@ fn refuse_lost_current(folder: &Path, database: &Path) -> Result<(), StoreError>
         Some(orphan) => Err(StoreError::Corrupted {
             path: folder.to_owned(),
             detail: format!(
-                "{} is missing although {} is there",
+                "{} is missing although {} exists",
                 database.join("CURRENT").display(),
                 orphan.display()
             ),
@@ -104,8 +104,9 @@ pub(super) fn open(
         tracing::warn!(
             file = %tail.file.display(),
             bytes = tail.bytes,
-            "the write-ahead log ended inside a record, which was dropped: a write that was under way at the crash and \
-             never acknowledged; if nothing crashed, the disk has lost data that it had reported as durable"
+            "discarded an incomplete record at the end of the write-ahead log; after a crash, \
+             this is an in-flight write that was never acknowledged; otherwise, the disk has lost \
+             data that it had reported as durable"
         );
     }
     Ok(Opened {
@@ -153,7 +154,7 @@ fn inspect_log(folder: &Path, database: &Path) -> Result<Option<TruncatedTail>, 
         WalTail::Damaged(damage) => Err(StoreError::Corrupted {
             path: folder.to_owned(),
             detail: format!(
-                "the write-ahead log {} has a damaged record at byte {} with intact ones behind it",
+                "the write-ahead log {} has a corrupt record at byte {}, followed by intact records",
                 damage.file.display(),
                 damage.offset
             ),

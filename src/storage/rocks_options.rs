@@ -40,7 +40,7 @@ fn growing_prefix(family: Family) -> Option<usize> {
 fn with_text(options: &mut Options, text: String) -> Options {
     options
         .get_options_from_string(text)
-        .expect("the engine knows this option")
+        .expect("RocksDB supports this option")
 }
 
 /// An insertion begins where the last one with the same front part was, instead of searching the whole memtable: each search is some

@@ -149,7 +149,7 @@ fn a_torn_last_write_is_dropped_and_reported_and_the_rest_is_there() {
         let (copied, again) = open(copy.path());
         assert_eq!(
             again.truncated_tail, report.truncated_tail,
-            "until it is forgotten"
+            "a torn tail is reported until its marker is cleared"
         );
         copied.forget_torn_tail().unwrap();
         drop(copied);

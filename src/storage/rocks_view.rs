@@ -75,7 +75,7 @@ impl Views {
         let thread = std::thread::Builder::new().name("store-view".to_owned());
         thread.spawn(serve).map_err(|error| StoreError::Engine {
             path: folder.to_owned(),
-            detail: format!("cannot start the thread of a view: {error}"),
+            detail: format!("cannot spawn a store view thread: {error}"),
         })?;
         taken.recv().map_err(|_| StoreError::ViewEnded)?;
         Ok(Box::new(RocksView { requests }))

@@ -27,7 +27,7 @@ fn a_view_ends_when_its_time_is_over() {
     let ended = loop {
         std::thread::sleep(Duration::from_millis(100));
         match keys_in(brief.as_ref()) {
-            Ok(_) => assert!(started.elapsed() < LONG, "it has no end"),
+            Ok(_) => assert!(started.elapsed() < LONG, "the view never expired"),
             Err(error) => break error,
         }
     };
@@ -61,7 +61,7 @@ fn views_end_where_the_database_must_be_unshared() {
     views.end_all();
     let started = Instant::now();
     while Arc::strong_count(&database) > shares {
-        assert!(started.elapsed() < LONG, "a view keeps the database");
+        assert!(started.elapsed() < LONG, "a view still holds the database");
         std::thread::yield_now();
     }
     assert_eq!(keys_in(view.as_ref()), Err(StoreError::ViewEnded));
@@ -81,7 +81,7 @@ fn there_are_not_more_views_than_may_be_and_one_that_was_dropped_makes_room() {
     let started = Instant::now();
     // Its thread needs a moment to end.
     while store.view().is_err() {
-        assert!(started.elapsed() < LONG, "a view that was dropped stays open");
+        assert!(started.elapsed() < LONG, "the dropped view is still open");
         std::thread::yield_now();
     }
 }

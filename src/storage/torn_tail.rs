@@ -14,7 +14,7 @@ fn path(folder: &Path) -> PathBuf {
 
 fn failed(folder: &Path, error: &std::io::Error) -> StoreError {
     let detail = format!(
-        "the mark {} cannot be read or written: {error}",
+        "the marker file {} cannot be read or written: {error}",
         path(folder).display()
     );
     StoreError::Engine {

@@ -80,7 +80,7 @@ pub fn verify_chunks(
             let reference = key_of(chunk.id, Referrer::Manifest(id));
             if store.get(Family::References, &reference)?.is_none() {
                 find(format!(
-                    "nothing says that manifest {id} needs chunk {}",
+                    "the index has no reference from manifest {id} to chunk {}",
                     chunk.id
                 ));
             }

@@ -245,7 +245,8 @@ impl Log {
 
     /// The bytes from `offset` to the end of its block or of the file.
     fn block_from(&mut self, offset: u64) -> io::Result<Vec<u8>> {
-        let within = usize::try_from(offset % BLOCK_SIZE as u64).expect("less than a block");
+        let within =
+            usize::try_from(offset % BLOCK_SIZE as u64).expect("an offset within a block fits in usize");
         self.file.seek(SeekFrom::Start(offset))?;
         let mut bytes = Vec::with_capacity(BLOCK_SIZE - within);
         Read::by_ref(&mut self.file)
@@ -254,7 +255,7 @@ impl Log {
         if bytes.is_empty() {
             return Err(io::Error::new(
                 io::ErrorKind::UnexpectedEof,
-                "the log became shorter while it was read",
+                "the log shrank while it was being read",
             ));
         }
         Ok(bytes)

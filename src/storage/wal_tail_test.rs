@@ -21,9 +21,9 @@ fn full(payload: &[u8]) -> Vec<u8> {
 /// A folder with an old log and a newest one of these bytes.
 fn folder_with(bytes: &[u8]) -> tempfile::TempDir {
     let folder = tempfile::tempdir().unwrap();
-    std::fs::write(folder.path().join("000009.log"), b"an older log is not looked at").unwrap();
+    std::fs::write(folder.path().join("000009.log"), b"older logs are ignored").unwrap();
     std::fs::write(folder.path().join("000010.log"), bytes).unwrap();
-    std::fs::write(folder.path().join("LOG"), b"neither is this").unwrap();
+    std::fs::write(folder.path().join("LOG"), b"the info log is ignored").unwrap();
     folder
 }
 
@@ -45,7 +45,7 @@ fn dropped_bytes(bytes: &[u8]) -> u64 {
 fn damage_of(bytes: &[u8]) -> u64 {
     match tail_of(bytes) {
         WalTail::Damaged(damage) => damage.offset,
-        other => panic!("expected damage, found {other:?}"),
+        other => panic!("expected corruption, found {other:?}"),
     }
 }
 

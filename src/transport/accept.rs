@@ -61,7 +61,7 @@ impl Acceptor {
         }
         let address = incoming.remote_address();
         let Some(place) = self.places.take(address.ip()) else {
-            let reason = "too many handshakes at a time: the peer may come again";
+            let reason = "too many concurrent handshakes; the peer may retry";
             self.refusals.record(address, reason);
             incoming.refuse();
             return;
@@ -78,7 +78,7 @@ impl Acceptor {
             Err(_) => {
                 self.refusals.record(
                     address,
-                    &format!("the handshake was not complete after {:?}", self.timeout),
+                    &format!("the handshake timed out after {:?}", self.timeout),
                 );
             }
         }
@@ -99,7 +99,7 @@ impl Acceptor {
         confirm_cluster(&connection, self.cluster)?;
         let Ok(place) = self.accepted.reserve().await else {
             return Err(LinkError::ClosedLocally {
-                reason: "the node shuts down".to_owned(),
+                reason: "the node is shutting down".to_owned(),
             });
         };
         let mut confirmation = connection
@@ -122,7 +122,8 @@ pub(super) fn confirm_cluster(connection: &QuicConnection, cluster: ClusterName)
     if found == cluster {
         return Ok(());
     }
-    let reason = format!("the peer's certificate is of cluster {found}, this node is of cluster {cluster}");
+    let reason =
+        format!("the peer's certificate is for cluster {found}, but this node belongs to cluster {cluster}");
     connection.close(CloseCode::Refused, &reason);
     Err(LinkError::Handshake(reason))
 }

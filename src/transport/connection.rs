@@ -135,6 +135,6 @@ fn certificates_of_peer(connection: &quinn::Connection) -> Vec<CertificateDer<'s
 }
 
 fn identity_of_peer(chain: &[CertificateDer<'static>]) -> Result<PeerIdentity, String> {
-    let first = chain.first().ok_or("the peer showed no certificate")?;
+    let first = chain.first().ok_or("the peer presented no certificate")?;
     identity_of(first).map_err(|error| error.to_string())
 }

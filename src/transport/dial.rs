@@ -38,7 +38,7 @@ impl Dialer {
         let deadline = Instant::now() + self.timeout;
         let addresses = timeout_at(deadline, self.resolve(target))
             .await
-            .map_err(|_| unreachable(target, "its name was not resolved in time"))??;
+            .map_err(|_| unreachable(target, "name resolution timed out"))??;
         let hosts = addresses.iter().map(SocketAddr::ip);
         self.places.keep_for(target.node, hosts);
         let mut failure = unreachable(
@@ -109,7 +109,8 @@ impl Dialer {
 
     fn silence(&self, address: SocketAddr) -> String {
         format!(
-            "nothing answered at {address} within {:?}: is the node running, and is UDP open to that port?",
+            "no response from {address} within {:?}: check that the node is running and that its \
+             UDP port is open",
             self.timeout
         )
     }
@@ -122,7 +123,7 @@ fn confirm_target(connection: &QuicConnection, target: &DialTarget) -> Result<()
         return Ok(());
     }
     let reason = format!(
-        "{} of {} was meant, the certificate at {} is that of {} of {}",
+        "expected {} of {}, but the certificate at {} belongs to {} of {}",
         target.node, target.region, target.address, peer.node, peer.region
     );
     connection.close(CloseCode::Refused, &reason);
@@ -132,10 +133,10 @@ fn confirm_target(connection: &QuicConnection, target: &DialTarget) -> Result<()
 fn connect_error(target: &DialTarget, error: &ConnectError) -> LinkError {
     match error {
         ConnectError::EndpointStopping => LinkError::ClosedLocally {
-            reason: "the node shuts down".to_owned(),
+            reason: "the node is shutting down".to_owned(),
         },
         ConnectError::InvalidServerName(name) => LinkError::Handshake(format!(
-            "{name} is no host name, so no certificate can carry it: rename the node"
+            "{name} is not a valid host name and cannot be used in a certificate: rename the node"
         )),
         other => unreachable(target, &other.to_string()),
     }

@@ -34,10 +34,10 @@ async fn a_peer_of_another_authority_is_refused_even_with_the_same_cluster_name(
     assert_refused(
         &dialler,
         &acceptor,
-        &["the peer's certificate was not issued by the cluster's authority"],
+        &["the peer's certificate was not issued by the cluster's CA"],
         &[
-            "the peer refused this node's certificate",
-            "not issued by the cluster's authority",
+            "the peer rejected this node's certificate",
+            "not issued by the cluster's CA",
         ],
     )
     .await;
@@ -61,10 +61,10 @@ async fn an_accepting_side_refuses_a_certificate_of_another_authority() {
         &Arc::new(dialler),
         &acceptor,
         &[
-            "the peer refused this node's certificate",
-            "not issued by the cluster's authority",
+            "the peer rejected this node's certificate",
+            "not issued by the cluster's CA",
         ],
-        &["the peer's certificate was not issued by the cluster's authority"],
+        &["the peer's certificate was not issued by the cluster's CA"],
     )
     .await;
 }
@@ -105,7 +105,7 @@ async fn an_expired_certificate_of_the_accepting_side_is_named_on_both_sides() {
             "127.0.0.1",
         ],
         &[
-            "the peer refused this node's certificate",
+            "the peer rejected this node's certificate",
             "has expired",
             "atoll certs issue",
         ],
@@ -123,7 +123,7 @@ async fn an_expired_certificate_of_the_dialling_side_is_named_on_both_sides() {
         &dialler,
         &acceptor,
         &[
-            "the peer refused this node's certificate",
+            "the peer rejected this node's certificate",
             "has expired",
             "atoll certs issue",
         ],
@@ -173,7 +173,7 @@ async fn another_node_than_the_one_meant_is_named_on_both_sides() {
         }
         let refusal = refusal(&acceptor).await;
         for words in [
-            "the peer refused this node's certificate",
+            "the peer rejected this node's certificate",
             &format!("{node}.{region}.dev.atoll"),
         ] {
             assert!(refusal.contains(words), "{words:?} is not in {refusal:?}");

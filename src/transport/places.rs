@@ -82,11 +82,15 @@ mod tests {
         assert_eq!(flood.len(), limits::HANDSHAKES_MAX);
         assert!(places.are_crowded());
         let IpAddr::V4(inside) = address(1) else {
-            panic!("it is one of the older ones")
+            panic!("expected an IPv4 address")
         };
         for address in [inside.to_ipv6_mapped().into(), address(2)] {
             let taken: Vec<_> = std::iter::from_fn(|| places.take(address)).collect();
-            assert_eq!(taken.len(), limits::HANDSHAKES_KEPT, "each has its own");
+            assert_eq!(
+                taken.len(),
+                limits::HANDSHAKES_KEPT,
+                "each node has its own reserved permits"
+            );
         }
         // It has moved, and who has its address now is a stranger.
         places.keep_for("eu-1".parse().unwrap(), [address(3)].into_iter());

@@ -54,7 +54,8 @@ pub enum BindError {
     },
     /// The timeouts contradict each other.
     #[error(
-        "a keep-alive interval of {keep_alive_interval:?} does not go with an idle timeout of {idle_timeout:?}: it must be over zero and under half of it"
+        "a keep-alive interval of {keep_alive_interval:?} is incompatible with an idle timeout \
+         of {idle_timeout:?}: it must be greater than zero and less than half of the timeout"
     )]
     Timeouts {
         /// As configured.
@@ -66,7 +67,7 @@ pub enum BindError {
     #[error("the TLS library does not accept this node's certificates")]
     Tls(#[from] rustls::Error),
     /// The TLS library lacks the cipher that QUIC begins with.
-    #[error("the TLS library cannot do QUIC")]
+    #[error("the TLS library does not support QUIC")]
     Ciphers(#[from] NoInitialCipherSuite),
     /// Called outside of a tokio runtime.
     #[error("an endpoint needs a running tokio runtime")]
@@ -175,9 +176,10 @@ impl QuicNetwork {
 
     fn close(&self) {
         self.stopped.cancel();
-        self.dialer
-            .endpoint
-            .close(VarInt::from_u32(CloseCode::Done.number()), b"the node shuts down");
+        self.dialer.endpoint.close(
+            VarInt::from_u32(CloseCode::Done.number()),
+            b"the node is shutting down",
+        );
     }
 }
 

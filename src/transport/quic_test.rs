@@ -169,7 +169,7 @@ async fn handshakes_that_never_finish_do_not_hold_up_others() {
     assert!(dialled.is_ok() && accepted.is_some());
     // Those that got a place gave it back; the others had to prove their address first.
     let reason = refusal(&acceptor).await;
-    assert!(reason.contains("not complete after"), "{reason}");
+    assert!(reason.contains("handshake timed out after"), "{reason}");
 }
 
 /// Both ends of a connection, the dialling one with access to QUIC itself.

@@ -33,21 +33,22 @@ pub(super) fn link_error(error: &ConnectionError, local_reason: Option<&str>) ->
     match error {
         ConnectionError::TimedOut => LinkError::TimedOut,
         ConnectionError::LocallyClosed => LinkError::ClosedLocally {
-            reason: local_reason.unwrap_or("the node shuts down").to_owned(),
+            reason: local_reason.unwrap_or("the node is shutting down").to_owned(),
         },
         ConnectionError::ApplicationClosed(close) => LinkError::ClosedByPeer {
             code: CloseCode::from_number(close.error_code.into_inner()),
             reason: peer_words(&close.reason),
         },
         ConnectionError::Reset => {
-            LinkError::Failed("the peer no longer knows the connection: it restarted".to_owned())
+            LinkError::Failed("the peer reset the connection because it restarted".to_owned())
         }
         ConnectionError::VersionMismatch => {
-            LinkError::Handshake("the peer speaks no version of QUIC that this side does".to_owned())
+            LinkError::Handshake("the peer supports no compatible QUIC version".to_owned())
         }
         ConnectionError::ConnectionClosed(close) => match close.error_code {
             TransportErrorCode::CONNECTION_REFUSED => LinkError::Failed(
-                "the peer takes no connections now: it shuts down or has too many handshakes to do"
+                "the peer is not accepting connections: it is shutting down or has too many \
+                 handshakes in progress"
                     .to_owned(),
             ),
             // What an application says before the handshake is done is withheld by QUIC (RFC 9000, 10.2.3).
@@ -63,7 +64,7 @@ pub(super) fn link_error(error: &ConnectionError, local_reason: Option<&str>) ->
             &format!("transport failed: {}", error.code),
             error.reason.as_bytes(),
         )),
-        ConnectionError::CidsExhausted => LinkError::Failed("no connection ids are left".to_owned()),
+        ConnectionError::CidsExhausted => LinkError::Failed("connection IDs are exhausted".to_owned()),
     }
 }
 
@@ -135,7 +136,7 @@ fn alert_sentence(side: Side, alert: AlertDescription) -> String {
         ),
         Side::Local => {
             format!(
-                "the peer refused this node's certificate because it {what}: {}",
+                "the peer rejected this node's certificate because it {what}: {}",
                 help.replace("HERE", "on this node")
             )
         }
@@ -143,39 +144,41 @@ fn alert_sentence(side: Side, alert: AlertDescription) -> String {
     match alert {
         AlertDescription::CertificateExpired => refused_certificate(
             "has expired, or is not valid yet",
-            "renew it HERE with `atoll certs issue --force`, or set the clock that is wrong",
+            "renew it HERE with `atoll certs issue --force`, or check both clocks",
         ),
         // A bad signature is what an authority of the same name with another key looks like.
         AlertDescription::UnknownCA | AlertDescription::DecryptError => refused_certificate(
-            "was not issued by the cluster's authority",
+            "was not issued by the cluster's CA",
             "give both nodes the same ca.pem, and certificates issued by it",
         ),
         AlertDescription::BadCertificate => refused_certificate(
-            "is not that of the node meant",
+            "does not match the expected node",
             "compare region, node and address in regions.toml with the names in the certificate",
         ),
-        AlertDescription::CertificateRevoked => refused_certificate("was revoked", "issue another HERE"),
+        AlertDescription::CertificateRevoked => refused_certificate("was revoked", "issue a new one HERE"),
         AlertDescription::UnsupportedCertificate
         | AlertDescription::CertificateUnknown
-        | AlertDescription::AccessDenied => {
-            refused_certificate("is not one of a node", "issue one HERE with `atoll certs issue`")
-        }
+        | AlertDescription::AccessDenied => refused_certificate(
+            "is not a node certificate",
+            "issue one HERE with `atoll certs issue`",
+        ),
         AlertDescription::CertificateRequired => match side {
-            Side::Peer => "the peer showed no certificate: it is no node of this cluster".to_owned(),
-            Side::Local => "the peer wants a certificate, and this node showed none".to_owned(),
+            Side::Peer => "the peer presented no certificate: it is not a node of this cluster".to_owned(),
+            Side::Local => "the peer requires a certificate, but this node did not present one".to_owned(),
         },
         AlertDescription::NoApplicationProtocol => {
-            "the two sides speak different protocols: one is no Atoll node, or of a version without atoll/1"
+            "the two sides use different protocols: one is not an Atoll node, or its version \
+             does not support atoll/1"
                 .to_owned()
         }
         AlertDescription::ProtocolVersion
         | AlertDescription::HandshakeFailure
         | AlertDescription::InsufficientSecurity => {
-            "the two sides have no TLS version and ciphers in common: TLS 1.3 is needed".to_owned()
+            "the two sides have no TLS version or cipher suite in common: TLS 1.3 is required".to_owned()
         }
         other => match side {
             Side::Peer => format!("the TLS handshake with the peer failed: {other:?}"),
-            Side::Local => format!("the peer broke off the TLS handshake: {other:?}"),
+            Side::Local => format!("the peer aborted the TLS handshake: {other:?}"),
         },
     }
 }

@@ -61,7 +61,7 @@ impl Refusals {
             .lock()
             .note(address, reason, Instant::now(), SystemTime::now());
         if let Some(suppressed_count) = line {
-            tracing::warn!(%address, reason, suppressed_count, "refused a connection");
+            tracing::warn!(%address, reason, suppressed_count, "rejected a connection");
         }
     }
 

@@ -133,7 +133,7 @@ impl QuicReceiver {
     fn error(&self, error: &ReadError) -> LinkError {
         match error {
             ReadError::ConnectionLost(error) => self.link.error(error),
-            ReadError::Reset(_) => LinkError::Failed("the peer abandoned this stream".to_owned()),
+            ReadError::Reset(_) => LinkError::Failed("the peer reset this stream".to_owned()),
             ReadError::ClosedStream | ReadError::IllegalOrderedRead | ReadError::ZeroRttRejected => {
                 LinkError::Failed("the stream is closed".to_owned())
             }

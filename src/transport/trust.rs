@@ -23,11 +23,12 @@ use super::tls::tls_configs;
 use super::{BindError, QuicConfig};
 
 /// What closes a connection whose authority has gone.
-const NOT_TRUSTED: &str = "the authority of the peer's certificate is trusted no more: issue the peer another one with \
-                           `atoll certs issue --force`, and put it there";
+const NOT_TRUSTED: &str = "the CA of the peer's certificate is no longer trusted: issue a new certificate with `atoll \
+     certs issue --force` and install it on the peer";
 
 /// What closes a connection whose certificate was revoked.
-const REVOKED: &str = "the peer's certificate was revoked: issue the peer another one with `atoll certs issue --force`, and put it there";
+const REVOKED: &str = "the peer's certificate was revoked: issue a new certificate with `atoll certs issue \
+     --force` and install it on the peer";
 
 /// The certificates in use, and the connections that rest on them.
 pub(super) struct Trust {
@@ -197,7 +198,7 @@ impl Trust {
         state.revoked_connections += closed.len() as u64;
         let node = state.certificates.identity.node;
         drop(state);
-        tracing::warn!(%node, connections = closed.len(), "certificates were revoked: their connections are closed, and others are refused");
+        tracing::warn!(%node, connections = closed.len(), "certificates were revoked; closing their connections and rejecting new ones");
         for link in closed {
             link.close(CloseCode::Refused, REVOKED);
         }
@@ -209,7 +210,7 @@ impl Trust {
         let mut state = self.state.lock();
         let expires = humantime::format_rfc3339_seconds(certificates.identity.certificate_expires);
         let authorities = certificates.authorities.len();
-        tracing::info!(node = %certificates.identity.node, %expires, authorities, "the certificates have changed; using them from now on");
+        tracing::info!(node = %certificates.identity.node, %expires, authorities, "reloaded the node certificates");
         let authorities = [
             &certificates.authorities[..],
             &certificates.expired_authorities[..],
@@ -239,7 +240,7 @@ impl Trust {
         let mut state = self.state.lock();
         if state.trouble.is_new(error) {
             let node = state.certificates.identity.node;
-            tracing::warn!(%node, %error, "the files of certificates cannot be used as they are; going on with what was read before");
+            tracing::warn!(%node, %error, "cannot reload the certificate files; still using the previous certificates");
         }
     }
 }

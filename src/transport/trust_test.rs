@@ -96,7 +96,7 @@ async fn an_authority_takes_the_place_of_another_and_only_what_rests_on_the_old_
     assert_eq!(
         counts.collect::<Vec<_>>(),
         [2, 1],
-        "of us-east's peers, by what they have shown"
+        "us-east's connections, counted by the CA of the peer's certificate"
     );
 
     assert_eq!(
@@ -110,7 +110,7 @@ async fn an_authority_takes_the_place_of_another_and_only_what_rests_on_the_old_
         shows(node, |credentials| credentials.authorities.len() == 1).await;
     }
     let (here, there) = within(async { tokio::join!(old.closed(), old_there.closed()) }).await;
-    let says_why = |error: &LinkError| error.to_string().contains("trusted no more");
+    let says_why = |error: &LinkError| error.to_string().contains("no longer trusted");
     assert!(says_why(&here) && says_why(&there), "{here} {there}");
     // The others go on.
     let mut stream = new.open_stream().await.unwrap();
@@ -165,7 +165,7 @@ async fn files_that_cannot_be_used_change_nothing_and_are_named() {
     let files = cluster.certificates.node("us-east-1".parse().unwrap());
     let good = std::fs::read(&files.key).unwrap();
     for (bad, words) in [
-        ("", "us-east-1.key holds no private key"),
+        ("", "us-east-1.key contains no private key"),
         ("-----BEGIN ENCRYPTED PRIVATE KEY-----", "encrypted"),
     ] {
         std::fs::write(&files.key, bad).unwrap();

@@ -36,14 +36,14 @@ impl SignedKey {
     /// # Errors
     /// [`DecodeError`].
     pub fn decode(bytes: &[u8]) -> Result<Self, DecodeError> {
-        codec::decode("the record of a key", bytes)
+        codec::decode("an access key record", bytes)
     }
 }
 
 /// The record of a key.
 #[must_use]
 pub fn record_of(id: AccessKeyId) -> RecordId {
-    let key = Key::new(&id.to_string()).expect("names of keys are short and valid");
+    let key = Key::new(&id.to_string()).expect("access key IDs are valid record keys");
     RecordId::new(Namespace::iam(), RecordType::Register, key)
 }
 
@@ -70,7 +70,7 @@ pub fn encode(key: &AccessKey) -> Vec<u8> {
 /// # Errors
 /// [`DecodeError`], also where a newer version has written it: whoever reads it must refuse the key.
 pub fn decode(bytes: &[u8]) -> Result<AccessKey, DecodeError> {
-    codec::decode_versioned("the key of a client", FORMAT, bytes)
+    codec::decode_versioned("an access key", FORMAT, bytes)
 }
 
 #[cfg(test)]

@@ -10,7 +10,7 @@ pub const PREFIX: &str = "audit:";
 /// The record of a node.
 #[must_use]
 pub fn record_of(node: NodeId) -> RecordId {
-    let key = Key::new(&format!("{PREFIX}{node}")).expect("names of nodes are short and valid");
+    let key = Key::new(&format!("{PREFIX}{node}")).expect("node IDs form valid record keys");
     RecordId::new(Namespace::iam(), RecordType::Register, key)
 }
 

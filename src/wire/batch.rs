@@ -26,7 +26,7 @@ impl Packer {
     #[must_use]
     pub fn new(compression_level: i32) -> Self {
         let compressor = zstd::bulk::Compressor::new(compression_level);
-        Self(compressor.expect("zstd takes all levels"))
+        Self(compressor.expect("zstd accepts any level"))
     }
 
     /// Packs a batch.
@@ -59,7 +59,7 @@ pub fn unpack(batch: Batch) -> Result<Commits, DecodeError> {
             if plain_bytes > limits::FRAME_BYTES_MAX {
                 return Err(DecodeError::new(
                     "a batch",
-                    format!("it announces {plain_bytes} bytes, over the limit"),
+                    format!("its declared size of {plain_bytes} bytes exceeds the limit"),
                 ));
             }
             let plain: Bytes = zstd::bulk::decompress(&bytes, plain_bytes)
@@ -96,7 +96,7 @@ mod tests {
     #[test]
     fn a_bomb_is_refused() {
         let Batch::Zstd { bytes, .. } = pack(commits(1_000_000)) else {
-            panic!("it compresses")
+            panic!("expected a compressed batch")
         };
         let too_small = Batch::Zstd {
             plain_bytes: 1000,

@@ -21,7 +21,10 @@ pub fn decode_bootstrap(bytes: &[u8]) -> Result<BootstrapState, DecodeError> {
     if state.is_valid() {
         Ok(state)
     } else {
-        Err(DecodeError::new(WHAT, "it names a node twice, or only one"))
+        Err(DecodeError::new(
+            WHAT,
+            "it lists a node twice or has fewer than two nodes",
+        ))
     }
 }
 

@@ -42,7 +42,7 @@ impl SegmentHeader {
         let [format, a, b, c, d] = bytes;
         if format != SEGMENT_FORMAT {
             let detail = format!("format {format} is unknown, this version reads {SEGMENT_FORMAT}");
-            return Err(DecodeError::new("the header of a segment", detail));
+            return Err(DecodeError::new("a segment header", detail));
         }
         Ok(Self(SegmentNumber(u32::from_le_bytes([a, b, c, d]))))
     }
@@ -80,12 +80,12 @@ impl RecordHeader {
     /// [`DecodeError`], when the checksum is wrong.
     pub fn decode(bytes: &[u8; Self::BYTES]) -> Result<Self, DecodeError> {
         if bytes[..CHECK_BYTES] != checksum(&bytes[CHECK_BYTES..]) {
-            return Err(DecodeError::new("the header of a chunk", "its checksum is wrong"));
+            return Err(DecodeError::new("a chunk header", "checksum mismatch"));
         }
         let mut id = [0; ChunkId::BYTES];
         id.copy_from_slice(&bytes[8..56]);
-        let put_at = u64::from_le_bytes(bytes[56..64].try_into().expect("it has eight bytes"));
-        let len = u32::from_le_bytes(bytes[64..68].try_into().expect("it has four bytes"));
+        let put_at = u64::from_le_bytes(bytes[56..64].try_into().expect("the slice has eight bytes"));
+        let len = u32::from_le_bytes(bytes[64..68].try_into().expect("the slice has four bytes"));
         Ok(Self {
             id: ChunkId::from_bytes(id),
             put_at: WallTime::from_micros(put_at),
@@ -102,7 +102,10 @@ impl RecordHeader {
 
 fn checksum(bytes: &[u8]) -> [u8; CHECK_BYTES] {
     let hash = blake3::hash(bytes);
-    *hash.as_bytes().first_chunk().expect("a hash is longer")
+    *hash
+        .as_bytes()
+        .first_chunk()
+        .expect("a hash is longer than the checksum")
 }
 
 /// Where a chunk is.
@@ -129,7 +132,7 @@ impl ChunkPlace {
     /// # Errors
     /// [`DecodeError`].
     pub fn decode(bytes: &[u8]) -> Result<Self, DecodeError> {
-        codec::decode_versioned("the place of a chunk", PLACE_FORMAT, bytes)
+        codec::decode_versioned("a chunk location", PLACE_FORMAT, bytes)
     }
 }
 
@@ -168,7 +171,7 @@ impl SegmentUse {
     /// # Errors
     /// [`DecodeError`].
     pub fn decode(bytes: &[u8]) -> Result<Self, DecodeError> {
-        codec::decode_versioned("the use of a segment", USE_FORMAT, bytes)
+        codec::decode_versioned("segment usage", USE_FORMAT, bytes)
     }
 }
 

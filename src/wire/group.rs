@@ -284,7 +284,7 @@ impl GroupRequest {
     /// # Errors
     /// [`DecodeError`].
     pub fn decode(bytes: &[u8]) -> Result<Self, DecodeError> {
-        codec::decode_versioned("a request of a group", REQUEST_FORMAT, bytes)
+        codec::decode_versioned("a group request", REQUEST_FORMAT, bytes)
     }
 }
 
@@ -300,7 +300,7 @@ impl GroupAnswer {
     /// # Errors
     /// [`DecodeError`].
     pub fn decode(bytes: &[u8]) -> Result<Self, DecodeError> {
-        codec::decode_versioned("an answer of a group", ANSWER_FORMAT, bytes)
+        codec::decode_versioned("a group response", ANSWER_FORMAT, bytes)
     }
 }
 

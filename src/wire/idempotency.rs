@@ -17,7 +17,7 @@ pub fn encode_remembered(remembered: &Remembered) -> Vec<u8> {
 /// # Errors
 /// [`DecodeError`].
 pub fn decode_remembered(bytes: &[u8]) -> Result<Remembered, DecodeError> {
-    codec::decode_versioned("a remembered outcome", OUTCOME_FORMAT, bytes)
+    codec::decode_versioned("an idempotency record", OUTCOME_FORMAT, bytes)
 }
 
 /// The bytes of how much a partition remembers.
@@ -31,7 +31,7 @@ pub fn encode_tally(tally: IdempotencyTally) -> Vec<u8> {
 /// # Errors
 /// [`DecodeError`].
 pub fn decode_tally(bytes: &[u8]) -> Result<IdempotencyTally, DecodeError> {
-    let (records, bytes) = codec::decode_versioned("a tally of outcomes", TALLY_FORMAT, bytes)?;
+    let (records, bytes) = codec::decode_versioned("an idempotency tally", TALLY_FORMAT, bytes)?;
     Ok(IdempotencyTally { records, bytes })
 }
 

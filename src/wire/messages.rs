@@ -329,7 +329,7 @@ impl Message {
         let message = codec::decode_versioned("a frame", FRAME_FORMAT, frame)?;
         match &message {
             Self::Bootstrap(answer) if !answer.state.is_valid() => {
-                Err(DecodeError::new("a frame", "its bootstrap record is none"))
+                Err(DecodeError::new("a frame", "its bootstrap record is not valid"))
             }
             _ => Ok(message),
         }

@@ -147,7 +147,7 @@ pub fn encode_stamp(stamp: Hlc) -> Vec<u8> {
 /// # Errors
 /// [`DecodeError`].
 pub fn decode_stamp(bytes: &[u8]) -> Result<Hlc, DecodeError> {
-    codec::decode_versioned("a stamp", STAMP_FORMAT, bytes)
+    codec::decode_versioned("a timestamp", STAMP_FORMAT, bytes)
 }
 
 /// The bytes of the id of an entry.
@@ -161,12 +161,7 @@ pub fn encode_log_id(id: &StoredLogId) -> Vec<u8> {
 /// # Errors
 /// [`DecodeError`].
 pub fn decode_log_id(bytes: &[u8]) -> Result<StoredLogId, DecodeError> {
-    decode(
-        "the id of a raft entry",
-        LOG_ID_FORMAT,
-        bytes,
-        StoredLogId::is_in_range,
-    )
+    decode("a raft log ID", LOG_ID_FORMAT, bytes, StoredLogId::is_in_range)
 }
 
 /// The bytes of how far a group is.
@@ -180,7 +175,7 @@ pub fn encode_applied(applied: &StoredApplied) -> Vec<u8> {
 /// # Errors
 /// [`DecodeError`].
 pub fn decode_applied(bytes: &[u8]) -> Result<StoredApplied, DecodeError> {
-    const WHAT: &str = "what a raft group has applied";
+    const WHAT: &str = "a raft group's applied state";
     decode(WHAT, APPLIED_FORMAT, bytes, |applied: &StoredApplied| {
         let ids = [&applied.last, &applied.members_from];
         ids.into_iter().flatten().all(StoredLogId::is_in_range)
@@ -198,7 +193,7 @@ pub fn encode_drop(dropped: &StoredDrop) -> Vec<u8> {
 /// # Errors
 /// [`DecodeError`].
 pub fn decode_drop(bytes: &[u8]) -> Result<StoredDrop, DecodeError> {
-    const WHAT: &str = "what is left of a copy";
+    const WHAT: &str = "a dropped-replica marker";
     decode(WHAT, DROPPED_FORMAT, bytes, |dropped: &StoredDrop| {
         dropped.last.as_ref().is_none_or(StoredLogId::is_in_range)
     })

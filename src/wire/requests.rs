@@ -26,7 +26,7 @@ use crate::wire::codec::{self, DecodeError};
 
 const REQUEST_FORMAT: u8 = 1;
 const ANSWER_FORMAT: u8 = 1;
-const REQUEST: &str = "a request of another node";
+const REQUEST: &str = "a peer request";
 
 /// What one node asks another.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -90,13 +90,13 @@ pub fn encode_answer<T: Serialize>(answer: &T) -> Bytes {
 
 /// Reads what [`encode_answer`] wrote.
 pub fn decode_answer<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, DecodeError> {
-    codec::decode_versioned("an answer of another node", ANSWER_FORMAT, bytes)
+    codec::decode_versioned("a peer response", ANSWER_FORMAT, bytes)
 }
 
 fn check_request(request: &Request) -> Result<(), DecodeError> {
     let values = request.context.as_ref().map_or(0, |context| context.values.len());
     if values > limits::POLICY_VALUES_MAX {
-        return refused(format!("it has {values} values for policies"));
+        return refused(format!("it has {values} policy context values"));
     }
     match &request.action {
         Action::Write(transaction) => check_transaction(&request.namespace, transaction),
@@ -114,7 +114,7 @@ fn check_chunks(request: &ChunkRequest) -> Result<(), DecodeError> {
         | ChunkRequest::InUse(chunks)
             if chunks.len() > limits::CHUNK_PAGE_MAX =>
         {
-            refused(format!("it names {} chunks", chunks.len()))
+            refused(format!("it lists {} chunks", chunks.len()))
         }
         ChunkRequest::Put(_, bytes) if bytes.len() > limits::CHUNK_BYTES_MAX => {
             refused(format!("it has a chunk of {} bytes", bytes.len()))
@@ -135,7 +135,7 @@ fn check_transaction(namespace: &Namespace, transaction: &Transaction) -> Result
         is_in_partition && write.namespace == *namespace
     };
     if !writes.iter().all(is_with_first) {
-        return refused("its writes are not of one namespace and partition");
+        return refused("its writes span multiple namespaces or partitions");
     }
     if transaction.changes_max() > limits::OPERATIONS_PER_REQUEST_MAX {
         return refused(format!("it has {} changes", transaction.changes_max()));
@@ -176,7 +176,7 @@ fn check_object(version: &ObjectVersion) -> Result<(), DecodeError> {
 /// An empty one has seen nothing, and overrules everything, as the change of a namespace by force does.
 fn check_context(context: Option<&[Version]>) -> Result<(), DecodeError> {
     if context.is_some_and(|versions| versions.len() > limits::CONTEXT_VERSIONS_MAX) {
-        return refused("its context names more versions than there are");
+        return refused("its causal context has too many versions");
     }
     Ok(())
 }
@@ -187,7 +187,7 @@ fn check_content(content: &Content) -> Result<(), DecodeError> {
         .iter()
         .all(|byte| matches!(byte, b'\t' | b' '..=b'~'));
     if !is_header || !(1..=limits::CONTENT_TYPE_BYTES_MAX).contains(&content_type.len()) {
-        return refused("its content type is none");
+        return refused("its content type is not valid");
     }
     check_value(&content.payload)
 }
@@ -217,14 +217,14 @@ fn check_read(can_be_asked: bool) -> Result<(), DecodeError> {
     if can_be_asked {
         return Ok(());
     }
-    refused("it reads what no client can ask for")
+    refused("it contains an invalid read")
 }
 
 /// At all else the region looks that makes the change.
 fn check_change(change: &NamespaceChange) -> Result<(), DecodeError> {
     let level = change.default_consistency.as_deref();
     if level.is_some_and(|level| Consistency::parse(level).is_none()) {
-        return refused("it makes a level the default that there is not");
+        return refused("it sets an unknown default consistency level");
     }
     Ok(())
 }

@@ -202,7 +202,7 @@ fn what_partitions_count_on_is_checked() {
         };
         assert!(decoded(vec![put(content, None)]).is_err(), "{content_type:?}");
     }
-    assert!(decoded(Vec::new()).is_err(), "nothing");
+    assert!(decoded(Vec::new()).is_err(), "an empty transaction");
     let reset = write(Operation::ResetCounter);
     let (mut elsewhere, mut of_other) = (reset.clone(), reset.clone());
     elsewhere.key = Key::new("other").unwrap();

@@ -18,20 +18,19 @@ type Mark = [u8; MARK_BYTES];
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum TokenError {
     /// They are no token at all, or were changed on the way.
-    #[error("is not a session token: pass on exactly what an answer gave in Atoll-Session, or leave it out")]
+    #[error("is not a session token: send the exact Atoll-Session value from a response, or omit it")]
     Malformed,
     /// A newer version made it.
     #[error(
-        "is a session token of version {0}, this node reads version {VERSION}: upgrade it, or leave the token out"
+        "is a session token of version {0}, but this node reads version {VERSION}: upgrade the \
+         node, or omit the token"
     )]
     Version(u8),
     /// Another cluster made it.
-    #[error("is a session token of another cluster, this one is {0}: leave it out")]
+    #[error("is a session token from another cluster (this cluster is {0}): omit it")]
     OtherCluster(ClusterName),
     /// It names a region that is not in this node's regions.toml.
-    #[error(
-        "has seen a region that this cluster does not have: leave it out, or bring regions.toml up to date"
-    )]
+    #[error("refers to a region that this cluster does not have: omit it, or update regions.toml")]
     UnknownRegion,
 }
 

@@ -17,7 +17,7 @@ const CHUNK_FORMAT: u8 = 1;
 const PROGRESS_FORMAT: u8 = 1;
 const JOIN_FORMAT: u8 = 1;
 const CHAIN_CONTEXT: &str = "atoll 2026 chain of a partition's snapshot v1";
-const RECORD: &str = "a record of a snapshot";
+const RECORD: &str = "a snapshot record";
 
 /// Names a snapshot of a partition. Drawn for each: two with the same name are the same bytes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
@@ -155,7 +155,7 @@ fn length(told: u32, bytes_max: usize) -> Result<usize, DecodeError> {
     if told <= bytes_max {
         Ok(told)
     } else {
-        let detail = format!("{told} bytes are announced, {bytes_max} are the most there can be");
+        let detail = format!("its declared length of {told} bytes exceeds the limit of {bytes_max}");
         Err(DecodeError::new(RECORD, detail))
     }
 }
@@ -257,16 +257,14 @@ pub fn encode_chunk(chunk: &Chunk) -> Vec<u8> {
 /// # Errors
 /// [`DecodeError`].
 pub fn decode_chunk(bytes: &[u8]) -> Result<Chunk, DecodeError> {
-    const WHAT: &str = "a chunk of a snapshot";
+    const WHAT: &str = "a snapshot chunk";
     let chunk: Chunk = codec::decode_versioned(WHAT, CHUNK_FORMAT, bytes)?;
     if chunk.number == u32::MAX {
         // Whoever reads it counts on to the next.
         return Err(DecodeError::new(WHAT, "its number is out of range"));
     }
     match &chunk.content {
-        ChunkContent::Records(records) if records.is_empty() => {
-            Err(DecodeError::new(WHAT, "nothing is in it"))
-        }
+        ChunkContent::Records(records) if records.is_empty() => Err(DecodeError::new(WHAT, "it is empty")),
         // `>`: a full one is in order.
         ChunkContent::Records(records) if records.len() > limits::SNAPSHOT_CHUNK_BYTES => {
             Err(DecodeError::new(WHAT, "it is too large"))
@@ -295,7 +293,7 @@ pub fn encode_progress(progress: &StoredProgress) -> Vec<u8> {
 /// # Errors
 /// [`DecodeError`].
 pub fn decode_progress(bytes: &[u8]) -> Result<StoredProgress, DecodeError> {
-    codec::decode_versioned("how far a snapshot is", PROGRESS_FORMAT, bytes)
+    codec::decode_versioned("a snapshot progress marker", PROGRESS_FORMAT, bytes)
 }
 
 /// How the staged rows of another region are joined with those of a partition: what to do again after a crash.
@@ -318,7 +316,7 @@ pub fn encode_join(join: &StoredJoin) -> Vec<u8> {
 /// # Errors
 /// [`DecodeError`].
 pub fn decode_join(bytes: &[u8]) -> Result<StoredJoin, DecodeError> {
-    codec::decode_versioned("how rows are joined", JOIN_FORMAT, bytes)
+    codec::decode_versioned("a row join marker", JOIN_FORMAT, bytes)
 }
 
 #[cfg(test)]

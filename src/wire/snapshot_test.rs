@@ -64,7 +64,7 @@ fn chunks_that_are_damaged_empty_or_too_large_are_refused() {
     let start = Chain::start(PARTITION, SNAPSHOT);
     let bytes = encode_chunk(&chunk(0, records(b"piece"), &start));
     for cut in 0..bytes.len() {
-        assert!(decode_chunk(&bytes[..cut]).is_err(), "cut at {cut}");
+        assert!(decode_chunk(&bytes[..cut]).is_err(), "truncated at {cut}");
     }
     assert!(decode_chunk(&[bytes.as_slice(), &[0]].concat()).is_err());
     assert!(decode_chunk(&encode_chunk(&chunk(0, records(b""), &start))).is_err());

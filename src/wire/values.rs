@@ -38,7 +38,7 @@ pub fn encode_row(row: &Row) -> Vec<u8> {
 pub fn decode_row(record_type: RecordType, bytes: &[u8]) -> Result<Row, DecodeError> {
     let row: Row = codec::decode_versioned("a row", ROW_FORMAT, bytes)?;
     if row.record_type() != record_type {
-        return Err(DecodeError::new("a row", "it is of another type than its record"));
+        return Err(DecodeError::new("a row", "its type does not match its record"));
     }
     Ok(row)
 }
@@ -58,7 +58,7 @@ pub fn decode_summary(bytes: &[u8]) -> Result<Summary, DecodeError> {
     if summary == Summary::Register(Vec::new()) {
         return Err(DecodeError::new(
             "a summary",
-            "it is of a register without a version",
+            "it describes a register with no versions",
         ));
     }
     Ok(summary)
@@ -75,7 +75,7 @@ pub fn encode_usage(usage: &Usage) -> Vec<u8> {
 /// # Errors
 /// [`DecodeError`].
 pub fn decode_usage(bytes: &[u8]) -> Result<Usage, DecodeError> {
-    codec::decode_versioned("how much a namespace takes", USAGE_FORMAT, bytes)
+    codec::decode_versioned("namespace usage", USAGE_FORMAT, bytes)
 }
 
 /// The bytes of when somebody found that nobody refers to a chunk.
@@ -89,7 +89,7 @@ pub fn encode_unused_since(found: WallTime) -> Vec<u8> {
 /// # Errors
 /// [`DecodeError`].
 pub fn decode_unused_since(bytes: &[u8]) -> Result<WallTime, DecodeError> {
-    codec::decode_versioned("since when nobody refers to a chunk", UNUSED_FORMAT, bytes)
+    codec::decode_versioned("a chunk's unused-since time", UNUSED_FORMAT, bytes)
 }
 
 /// The bytes of a commit: the same in the log and between regions, so that shipping copies them as they are.
@@ -114,16 +114,16 @@ pub fn decode_commit(bytes: &[u8]) -> Result<Commit, DecodeError> {
             .checked_add(commit.changes.len() as u64)
             .is_none()
     {
-        return error("its seqs are out of range");
+        return error("its sequence numbers are out of range");
     }
     if commit.hlc.0.checked_add(commit.changes.len() as u64).is_none() {
-        return error("its stamps are out of range");
+        return error("its timestamps are out of range");
     }
     if commit.deps.get(&commit.origin) != 0 {
         return error("it depends on its own origin");
     }
     if !commit.changes.iter().all(Change::fits) {
-        return error("it has a change that does not fit the type of its record");
+        return error("it has a change that does not match its record type");
     }
     Ok(commit)
 }
@@ -184,7 +184,10 @@ pub fn peek_commit(bytes: &[u8]) -> Result<CommitHeader, DecodeError> {
             let (header, _) = codec::decode_prefix::<CommitHeader>("a commit", rest)?;
             // As in `decode_commit`; `CommitHeader::last` relies on it, also where the disk has changed the bytes.
             if header.changes == 0 || header.first_seq.checked_add(header.changes).is_none() {
-                return Err(DecodeError::new("a commit", "its seqs are out of range"));
+                return Err(DecodeError::new(
+                    "a commit",
+                    "its sequence numbers are out of range",
+                ));
             }
             Ok(header)
         }
@@ -208,11 +211,11 @@ pub fn decode_partition_state(bytes: &[u8]) -> Result<PartitionState, DecodeErro
     // Indexes count from 1, and an empty log begins right after what was applied.
     let end = state.applied_index.0.checked_add(1);
     if end.is_none_or(|end| !(1..=end).contains(&state.first_index.0)) {
-        return Err(DecodeError::new(WHAT, "its log begins behind its end"));
+        return Err(DecodeError::new(WHAT, "its first log index is out of range"));
     }
     // No commit has the last seq that there is (see `decode_commit`), and the one after what was applied must exist.
     if state.vector.iter().any(|dot| dot.seq == Seq::MAX) {
-        return Err(DecodeError::new(WHAT, "its seqs are out of range"));
+        return Err(DecodeError::new(WHAT, "its sequence numbers are out of range"));
     }
     Ok(state)
 }
@@ -265,7 +268,7 @@ pub fn encode_lost_object(value: &ObjectValue) -> Vec<u8> {
 /// # Errors
 /// [`DecodeError`].
 pub fn decode_lost_object(bytes: &[u8]) -> Result<ObjectValue, DecodeError> {
-    codec::decode_versioned("a version of an object that lost", LOST_OBJECT_FORMAT, bytes)
+    codec::decode_versioned("a losing object version", LOST_OBJECT_FORMAT, bytes)
 }
 
 /// The bytes of a ledger entry.
@@ -279,7 +282,7 @@ pub fn encode_ledger_entry(entry: &LedgerEntry) -> Vec<u8> {
 /// # Errors
 /// [`DecodeError`].
 pub fn decode_ledger_entry(bytes: &[u8]) -> Result<LedgerEntry, DecodeError> {
-    codec::decode_versioned("a ledger entry", LEDGER_FORMAT, bytes)
+    codec::decode_versioned("a conflict log entry", LEDGER_FORMAT, bytes)
 }
 
 #[cfg(test)]

@@ -58,10 +58,10 @@ fn commits_that_break_the_protocol_are_refused() {
         decode_commit(&encode_commit(&commit)).unwrap_err().detail
     };
     assert!(refused(|c| c.changes.clear()).contains("no changes"));
-    assert!(refused(|c| c.first_seq = 0).contains("seqs"));
-    assert!(refused(|c| c.first_seq = u64::MAX).contains("seqs"));
-    assert!(refused(|c| c.first_seq = u64::MAX - 13).contains("seqs"));
-    assert!(refused(|c| c.hlc = Hlc(u64::MAX - 13)).contains("stamps"));
+    assert!(refused(|c| c.first_seq = 0).contains("sequence numbers"));
+    assert!(refused(|c| c.first_seq = u64::MAX).contains("sequence numbers"));
+    assert!(refused(|c| c.first_seq = u64::MAX - 13).contains("sequence numbers"));
+    assert!(refused(|c| c.hlc = Hlc(u64::MAX - 13)).contains("timestamps"));
     assert!(refused(|c| c.deps = vector(&[("us", 1)])).contains("its own origin"));
     for position in 0..commit().changes.len() {
         let mut commit = commit();
@@ -69,7 +69,7 @@ fn commits_that_break_the_protocol_are_refused() {
         for other in RecordType::ALL.into_iter().filter(|other| *other != record_type) {
             commit.changes[position].record.record_type = other;
             let error = decode_commit(&encode_commit(&commit)).unwrap_err();
-            assert!(error.detail.contains("does not fit"), "{error}");
+            assert!(error.detail.contains("does not match its record type"), "{error}");
         }
     }
     for change in [

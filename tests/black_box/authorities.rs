@@ -45,7 +45,7 @@ async fn replace_authority(cluster: &Cluster) {
         copy(&certificates, node, &["ca.pem"]);
     }
     for node in cluster.nodes() {
-        trusts(node, "trusts both", |authorities| authorities.len() == 2).await;
+        trusts(node, "trusts both CAs", |authorities| authorities.len() == 2).await;
     }
     for node in cluster.nodes() {
         let id = node.node();
@@ -60,14 +60,14 @@ async fn replace_authority(cluster: &Cluster) {
         let is_free = |authorities: &[Value]| {
             authorities[0]["connections"] == 0 && authorities[1]["issued_own"] == true
         };
-        trusts(node, "has no connection of the old one", is_free).await;
+        trusts(node, "has no connections that use the old CA", is_free).await;
     }
     run(&["certs", "retire", "--dir", dir]);
     for node in cluster.nodes() {
         copy(&certificates, node, &["ca.pem"]);
     }
     for node in cluster.nodes() {
-        trusts(node, "trusts the new one alone", |authorities| {
+        trusts(node, "trusts only the new CA", |authorities| {
             authorities.len() == 1
         })
         .await;

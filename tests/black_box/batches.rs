@@ -34,7 +34,7 @@ async fn stamps(region: &Region) -> Option<(u64, u64)> {
     match keys.as_slice() {
         [] => None,
         [left, right] => Some((stamp(left), stamp(right))),
-        half => panic!("{} shows half a batch: {half:?}", region.id),
+        half => panic!("{} exposes a partial batch: {half:?}", region.id),
     }
 }
 
@@ -49,9 +49,9 @@ async fn no_region_ever_shows_half_a_batch() {
                 .expect(200);
         }
     };
-    let watching = wait_for_count("more batches are in ap-south", 60, async || {
+    let watching = wait_for_count("more batches reach ap-south", 60, async || {
         if let Some((left, right)) = stamps(ap).await {
-            assert_eq!(left + 1, right, "the versions of one batch follow each other");
+            assert_eq!(left + 1, right, "versions within a batch must be consecutive");
         }
         u64::try_from(ap.count("{acc}:rounds").await).unwrap()
     });
@@ -136,7 +136,7 @@ async fn adds_that_are_sent_again_until_they_are_answered_count_once_through_kil
     let adding = async {
         for number in 0..120 {
             let (key, body) = (format!("add-{number}"), json!({"add": 1}).to_string());
-            wait_until("the add is answered", async || {
+            wait_until("the increment succeeds", async || {
                 let headers = [("Idempotency-Key", key.as_str())];
                 let path = "/v1/data/shop/counters/n";
                 match us

@@ -36,7 +36,7 @@ async fn a_clock_that_is_ahead_or_behind_delays_nothing_and_expires_nothing_earl
                 let found = region.get(key).await;
                 assert_eq!(found.as_deref(), Some(wrong.as_bytes()), "{key} in {}", region.id);
             }
-            wait_until("what lives for a second has expired", async || {
+            wait_until("the short-lived values expire", async || {
                 let keys = region.keys("shop").await;
                 check(
                     keys == ["k", "long-ap-south", "long-us-east", "other"],

@@ -145,7 +145,7 @@ async fn digest_tells_unequal_regions_and_conflicts_shows_what_was_lost() {
     // A node that does not answer is not silently left out.
     eu.kill();
     atoll(&["digest", "--config", config]).expect(1);
-    wait_until("status shows who is down", async || {
+    wait_until("status reports the node as down", async || {
         let ran = atoll(&["status", "--config", config]).expect(0);
         check(ran.out.contains("down"), &ran.out)
     })

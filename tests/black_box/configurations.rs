@@ -46,11 +46,15 @@ async fn mistakes_in_the_configuration_are_named_with_field_and_line() {
         ),
         (
             twice.clone(),
-            vec![second_us, "us-east".to_owned(), "already on line".to_owned()],
+            vec![second_us, "us-east".to_owned(), "already used on line".to_owned()],
         ),
         (
             same_port,
-            vec![at(&good, &http), ports[0].clone(), "already on line".to_owned()],
+            vec![
+                at(&good, &http),
+                ports[0].clone(),
+                "already used on line".to_owned(),
+            ],
         ),
         (zero, vec![at(&good, &http), "1 to 65535".to_owned()]),
         (
@@ -72,7 +76,7 @@ async fn mistakes_in_the_configuration_are_named_with_field_and_line() {
         refused(us, &words.iter().map(String::as_str).collect::<Vec<_>>()).await;
         assert!(
             !us.data().exists(),
-            "nothing is created before the configuration is good"
+            "nothing may be created before the configuration is validated"
         );
     }
     std::fs::remove_file(us.config()).unwrap();
@@ -179,5 +183,8 @@ async fn a_node_of_another_region_and_one_without_certificates_are_refused() {
     arguments("us-east", "us-east-1")
         .expect(1)
         .says(&["us-east-1.key", "atoll certs issue"]);
-    assert!(!us.data().exists(), "nothing is created before all is checked");
+    assert!(
+        !us.data().exists(),
+        "nothing may be created before validation completes"
+    );
 }

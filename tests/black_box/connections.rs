@@ -68,7 +68,7 @@ async fn clients_that_stand_still_stop_nobody_and_take_little() {
     }
     use_it(node, 100).await;
     let more = node.memory_bytes().saturating_sub(before);
-    assert!(more < 100 * MIB, "{} MiB more", more / MIB);
+    assert!(more < 100 * MIB, "memory grew by {} MiB", more / MIB);
     // The slow ones are given up.
     while held.join_next().await.is_some() {}
     use_it(node, 10).await;
@@ -83,7 +83,7 @@ async fn a_full_node_says_so_and_makes_room() {
     for _ in 0..15 {
         idle.push(connect(node, "").await);
     }
-    let refused = wait_until("somebody is refused", async || {
+    let refused = wait_until("a request is rejected", async || {
         // One more each time: the node may have counted one that was closed before.
         idle.push(connect(node, "").await);
         let answer = node.try_call("GET", "/v1/data", &[], Vec::new()).await;
@@ -97,7 +97,7 @@ async fn a_full_node_says_so_and_makes_room() {
     .await;
     refused.problem(503, "overloaded");
     node.call("GET", "/health/live", "").await.expect(200);
-    wait_until("idle connections have made room", async || {
+    wait_until("idle connections are evicted", async || {
         let answer = node.try_call("GET", "/v1/data", &[], Vec::new()).await;
         let answer = answer.map_err(|error| error.to_string())?;
         if answer.status == 200 {
@@ -107,10 +107,7 @@ async fn a_full_node_says_so_and_makes_room() {
         }
     })
     .await;
-    assert_eq!(
-        node.log().matches("as many HTTP connections as may be").count(),
-        1
-    );
+    assert_eq!(node.log().matches("HTTP connection limit reached").count(), 1);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -139,11 +136,11 @@ async fn answers_that_nobody_reads_take_a_bounded_amount_of_memory() {
     }
     assert!((1..60).contains(&refused), "{refused} of 60");
     let more = node.memory_bytes().saturating_sub(before);
-    assert!(more < 600 * MIB, "{} MiB more", more / MIB);
+    assert!(more < 600 * MIB, "memory grew by {} MiB", more / MIB);
     // What is small and what is written go on.
     use_it(node, 10).await;
     drop(unread);
-    wait_until("there is room again", async || {
+    wait_until("large reads succeed again", async || {
         let answer = node
             .try_call("GET", "/v1/data/shop/maps/large", &[], Vec::new())
             .await;

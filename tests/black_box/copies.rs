@@ -24,7 +24,7 @@ async fn held(node: &Region) -> usize {
 /// the others three each.
 async fn share(nodes: &[Arc<Region>]) -> Vec<usize> {
     let expected = (PARTITIONS - 1) * COPIES + nodes.len();
-    wait_until("each node holds its share", async || {
+    wait_until("replicas are distributed across all nodes", async || {
         let mut shares = Vec::new();
         for node in nodes {
             shares.push(held(node).await);

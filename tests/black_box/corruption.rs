@@ -31,7 +31,10 @@ fn files(region: &Region, ending: &str) -> Vec<PathBuf> {
 
 fn largest(paths: Vec<PathBuf>) -> PathBuf {
     let size = |path: &PathBuf| fs::metadata(path).unwrap().len();
-    paths.into_iter().max_by_key(size).expect("there is a file")
+    paths
+        .into_iter()
+        .max_by_key(size)
+        .expect("at least one file exists")
 }
 
 fn flip(path: &PathBuf, offset: u64) {
@@ -73,7 +76,7 @@ async fn a_torn_end_of_the_log_is_recovered_and_reported() {
         .unwrap();
 
     us.start().await;
-    us.waits_for_log("the write-ahead log ended inside a record")
+    us.waits_for_log("discarded an incomplete record at the end of the write-ahead log")
         .await;
     us.waits_for_log("new incarnation").await;
     let incarnation = us.status().await["incarnation"].clone();
@@ -290,7 +293,7 @@ async fn a_row_that_has_changed_on_the_disk_is_repaired_from_another_region() {
     make_wrong(&eu.data(), 3, false);
     eu.start().await;
     cluster.linked().await;
-    scrubbed(eu, 0, "3 damaged places repaired").await;
+    scrubbed(eu, 0, "3 corrupt ranges repaired").await;
     is_right(eu, 3).await;
     cluster.converged().await;
 
@@ -301,7 +304,7 @@ async fn a_row_that_has_changed_on_the_disk_is_repaired_from_another_region() {
     eu.start().await;
     cluster.linked().await;
     assert_eq!(eu.add("stock", 1).await, 106);
-    scrubbed(eu, 1, "no node that is reached can repair them").await;
+    scrubbed(eu, 1, "no reachable node can repair them").await;
     assert_eq!(eu.add("stock", -100).await, 6);
     changed(eu, &["repair", "--from", "us-east"]).await;
     cluster.converged().await;
@@ -324,12 +327,12 @@ async fn a_region_that_differs_takes_the_rows_of_the_others_or_of_the_one_that_i
     // Clients write meanwhile, and only another region looks.
     let load = Load::start(us, "busy", 3);
     us.call("POST", "/v1/cluster/scrub", "").await.expect(202);
-    wait_until("it takes the rows of the others", async || {
+    wait_until("eu-west repairs its rows from the other regions", async || {
         let ran = atoll(&["scrub", "--endpoint", &eu.url()]);
-        check(ran.out.contains("3 damaged places repaired"), format!("{ran:?}"))
+        check(ran.out.contains("3 corrupt ranges repaired"), format!("{ran:?}"))
     })
     .await;
-    wait_until("nobody calls it different any more", async || {
+    wait_until("no digest mismatches remain", async || {
         let differing = value(&metrics(us).await, "atoll_link_digest_mismatches", &[]);
         check(differing == 0.0, differing)
     })
@@ -339,18 +342,18 @@ async fn a_region_that_differs_takes_the_rows_of_the_others_or_of_the_one_that_i
     cluster.converged().await;
 
     // A region that cannot take the rows says so, also while another one is waited for.
-    scrubbed(ap, 0, "nothing was damaged").await;
+    scrubbed(ap, 0, "no corruption found").await;
     ap.pause_all().await;
     scrubbed(ap, 0, "not compared with region eu-west").await;
     let both = format!("{},{}", us.url(), ap.url());
-    wait_until("the repair is refused", async || {
+    wait_until("the repair is rejected", async || {
         let ran = atoll(&["repair", "--from", "us-east", "--endpoint", &both]);
-        let is_told = ran.out.contains("refused: the link to us-east is down");
+        let is_told = ran.out.contains("rejected: the link to us-east is down");
         check(ran.code == Some(1) && is_told, format!("{ran:?}"))
     })
     .await;
     ap.resume_all().await;
-    scrubbed(ap, 0, "nothing was damaged\n").await;
+    scrubbed(ap, 0, "no corruption found\n").await;
 
     // Two regions have no majority.
     ap.stop().await;
@@ -358,7 +361,7 @@ async fn a_region_that_differs_takes_the_rows_of_the_others_or_of_the_one_that_i
     make_wrong(&eu.data(), 2, true);
     eu.start().await;
     eu.waits_for_link("us-east", "up").await;
-    scrubbed(eu, 1, "no majority tells which are right").await;
+    scrubbed(eu, 1, "there is no majority to resolve the difference").await;
     atoll(&["repair", "--from", "nowhere", "--endpoint", &eu.url()]).expect(1);
     changed(eu, &["repair", "--from", "us-east"]).await;
     is_right(eu, 5).await;
@@ -382,7 +385,7 @@ async fn the_nodes_of_a_region_repair_each_other_whichever_leads() {
         node.stop().await;
         make_wrong(&node.data(), 12, is_in_digest);
         node.start().await;
-        scrubbed(node, 0, "12 damaged places repaired").await;
+        scrubbed(node, 0, "12 corrupt ranges repaired").await;
         for number in 0..12 {
             let right = format!("right {number}").into_bytes();
             assert_eq!(node.get(&format!("k{number}")).await, Some(right));

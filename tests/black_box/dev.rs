@@ -30,7 +30,7 @@ impl Dev {
             .spawn()
             .unwrap();
         let dev = Self { child, output };
-        wait_until("all regions serve", async || {
+        wait_until("all regions are serving", async || {
             let said = dev.said();
             if said.contains("3 regions are serving") {
                 Ok(())
@@ -51,8 +51,8 @@ impl Dev {
     async fn stop(mut self, signal: Signal) -> String {
         let id = Pid::from_raw(i32::try_from(self.child.id()).unwrap()).unwrap();
         kill_process(id, signal).unwrap();
-        let status = wait_until("it ends", async || {
-            self.child.try_wait().unwrap().ok_or("it runs")
+        let status = wait_until("the process exits", async || {
+            self.child.try_wait().unwrap().ok_or("still running")
         })
         .await;
         assert_eq!(status.code(), Some(0), "{}", self.said());
@@ -106,12 +106,14 @@ async fn dev_puts_the_distances_of_its_configuration_between_the_regions() {
     let dev = Dev::start(&cluster, &data, &["--wan", "--wan-control", "127.0.0.1:0"]).await;
     // The distance is never less than it should be. Where there is none, a busy machine may have added some at first.
     let us = cluster.us();
-    us.waits_for_peer("ap-south", "as near", |shown| {
+    us.waits_for_peer("ap-south", "with low latency", |shown| {
         shown["rtt_ms"].as_f64().is_some_and(|ms| ms < 120.0)
     })
     .await;
     let measured = |shown: &Value| shown["rtt_ms"].is_f64();
-    let far = us.waits_for_peer("eu-west", "with a distance", measured).await;
+    let far = us
+        .waits_for_peer("eu-west", "with a measured round-trip time", measured)
+        .await;
     assert!(far["rtt_ms"].as_f64().unwrap() >= 120.0, "{far}");
 
     let said = dev.said();
@@ -190,5 +192,8 @@ async fn dev_refuses_numbers_of_nodes_that_it_cannot_run_and_touches_nothing() {
             .expect(2)
             .says(&["--nodes", "from 1 to 9"]);
     }
-    assert!(!data.exists(), "nothing is created before all is checked");
+    assert!(
+        !data.exists(),
+        "nothing may be created before validation completes"
+    );
 }

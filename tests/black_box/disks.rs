@@ -102,7 +102,7 @@ async fn writes_on_a_full_disk_are_refused_and_come_back_without_a_restart() {
         // Half of the reserve is left, and more than the load can write before the node looks at the volume again: the disk
         // is full for writes and not yet for the store.
         let filler = volume.fill_but(RESERVE / 2);
-        let refusal = wait_until("writes are refused", async || {
+        let refusal = wait_until("writes are rejected", async || {
             let answer = us.call("PUT", "/v1/data/shop/registers/full", "x").await;
             if answer.status == 503 {
                 Ok(answer)
@@ -120,7 +120,7 @@ async fn writes_on_a_full_disk_are_refused_and_come_back_without_a_restart() {
         assert_eq!(us.get("k").await.unwrap(), b"before");
         assert!(us.keys("shop").await.contains(&"k".to_owned()));
         us.call("GET", "/health/live", "").await.expect(200);
-        wait_until("the region asks for no traffic", async || {
+        wait_until("the region health check fails", async || {
             let answer = us.call("GET", "/health/region", "").await;
             if answer.status == 503 {
                 Ok(())
@@ -137,7 +137,7 @@ async fn writes_on_a_full_disk_are_refused_and_come_back_without_a_restart() {
         let acknowledged = load.finish().await;
         assert!(!acknowledged.refused.is_empty());
         std::fs::remove_file(filler).unwrap();
-        wait_until("writes are taken again", async || {
+        wait_until("writes are accepted again", async || {
             let answer = us.call("PUT", "/v1/data/shop/registers/full", "y").await;
             if answer.status == 204 {
                 Ok(())

@@ -74,8 +74,8 @@ fn wrong_hellos(cluster: &Cluster) -> [(Introduction, &'static str); 3] {
     newer.protocol_max = 1001;
     [
         (other_cluster, "cluster elsewhere"),
-        (impostor, "its certificate says"),
-        (newer, "protocol 1000 to 1001"),
+        (impostor, "its certificate is for"),
+        (newer, "protocol versions 1000 to 1001"),
     ]
 }
 
@@ -86,12 +86,12 @@ async fn what_a_node_of_the_cluster_says_wrongly_closes_its_connection_and_nothi
     eu.stop().await;
     let too_long = u32::try_from(limits::FRAME_BYTES_MAX + 1).unwrap();
     for (bytes, words) in [
-        (frame(b""), "broken protocol"),
-        (frame(&[0xff; 100]), "broken protocol"),
-        (frame(&[1]), "broken protocol"),
+        (frame(b""), "protocol violation"),
+        (frame(&[0xff; 100]), "protocol violation"),
+        (frame(&[1]), "protocol violation"),
         // A length that nobody allocates.
-        (u32::MAX.to_le_bytes().to_vec(), "over the limit"),
-        (too_long.to_le_bytes().to_vec(), "over the limit"),
+        (u32::MAX.to_le_bytes().to_vec(), "exceeds the limit"),
+        (too_long.to_le_bytes().to_vec(), "exceeds the limit"),
     ] {
         let (code, reason) = send(&connect(&cluster, eu, us).await, &bytes).await;
         assert!(code == 3 && reason.contains(words), "{code}: {reason}");
@@ -105,7 +105,7 @@ async fn what_a_node_of_the_cluster_says_wrongly_closes_its_connection_and_nothi
     for (hello, words) in wrong_hellos(&cluster) {
         let bytes = frame(&Message::Hello(hello).encode());
         // Again and again, as nodes do: us-east also tries to reach eu-west, and what it shows is what came last.
-        wait_until("status shows why it was refused", async || {
+        wait_until("status reports the rejection reason", async || {
             let (code, reason) = send(&connect(&cluster, eu, us).await, &bytes).await;
             assert!(code == 1 && reason.contains(words), "{code}: {reason}");
             let shown = us.peer("eu-west").await;
@@ -140,7 +140,7 @@ async fn datagrams_of_nobody_do_no_harm() {
         let initial = [&[0xc3, 0, 0, 0, 1, 8][..], &datagram].concat();
         socket.send_to(&initial, (Ipv4Addr::LOCALHOST, us.port)).unwrap();
     }
-    wait_until("the node serves", async || {
+    wait_until("the node is serving", async || {
         us.try_call("GET", "/health/ready", &[], Vec::new())
             .await
             .map(|answer| answer.expect(200))

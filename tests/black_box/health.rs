@@ -65,7 +65,7 @@ async fn the_first_region_of_a_new_cluster_takes_traffic_at_once_when_it_is_told
     us.start().await;
     let probe = us.call("GET", "/health/region", "").await.expect(503).json();
     let reasons = probe["reasons"].to_string();
-    assert!(reasons.contains("lack data that other regions have"), "{probe}");
+    assert!(reasons.contains("need a resync from other regions"), "{probe}");
     us.stop().await;
     us.start_with(&["--begin-empty"]).await;
     us.waits_for_state("healthy").await;
@@ -89,7 +89,7 @@ async fn a_region_that_comes_back_to_its_peers_is_healthy_when_it_has_caught_up(
     assert_eq!(
         eu.keys("shop").await.len(),
         201,
-        "healthy means that it has caught up"
+        "a healthy region must have caught up"
     );
     let behind = eu.peer("us-east").await;
     assert_eq!(behind["behind_changes"], 0, "{behind}");
@@ -118,7 +118,7 @@ async fn a_degraded_region_refuses_what_can_wait_and_serves_the_rest() {
     // Its own clock is right.
     us.waits_for_state("healthy").await;
     // Lag is put into its histogram once a second.
-    let metrics = wait_until("lag was measured", async || {
+    let metrics = wait_until("lag has been measured", async || {
         let metrics = ap.call("GET", "/metrics", "").await.expect(200).text();
         let is_there = metrics.contains("atoll_link_lag_distribution_seconds_bucket");
         check(is_there, &metrics).map(|()| metrics)
@@ -143,7 +143,7 @@ async fn a_node_that_is_to_stop_serves_until_balancers_have_noticed() {
     let url = us.url();
     // A probe waits for two seconds, which is short for a busy machine.
     let probes = async |probe: &str, code: i32, words: &[&str]| {
-        wait_until(&format!("the probe {probe} says {words:?}"), async || {
+        wait_until(&format!("the {probe} probe reports {words:?}"), async || {
             let ran = atoll(&["health", probe, "--endpoint", &url]);
             let is_said = words.iter().all(|words| ran.out.contains(words));
             check(ran.code == Some(code) && is_said, format!("{ran:?}"))

@@ -27,7 +27,7 @@ async fn set_home(cluster: &Cluster, settings: Value) {
 
 /// Waits until a region knows who the home is.
 async fn knows_home(region: &Region, home: &str) {
-    wait_until("the region knows the home", async || {
+    wait_until("the region reports the home region", async || {
         let answer = ask(region, "GET", "shop", &[], "").await.json();
         check(answer["home_region"] == home, answer)
     })
@@ -77,7 +77,7 @@ async fn a_home_is_handed_over_with_all_that_it_has_written_and_moved_by_force_w
     // A client in ap counts while the home moves from us to eu and back; the change may be asked for anywhere.
     let (mut counted, mut unknown) = (1, 0);
     for home in ["eu-west", "us-east"] {
-        let moving = wait_until("the home is moved", async || {
+        let moving = wait_until("the home region has moved", async || {
             let moved = configure(ap, json!({"home_region": home, "mode": "home_writes"})).await;
             if is_lost(&moved) {
                 return Err(moved.text());
@@ -114,7 +114,7 @@ async fn moves_by_force(cluster: &Cluster) {
     let hurried = [("Atoll-Timeout-Ms", "500")];
     let refused = ask(eu, "POST", "shop/counters/n", &hurried, r#"{"add": 1}"#).await;
     assert!([503, 504].contains(&refused.status), "{}", refused.text());
-    wait_until("eu notices that the home is gone", async || {
+    wait_until("eu-west detects that the home region is down", async || {
         let refused = configure(eu, json!({"home_region": "eu-west"})).await;
         check(refused.status == 503, refused.text())
     })
@@ -134,18 +134,21 @@ async fn moves_by_force(cluster: &Cluster) {
 
 /// Waits until a region's ledger has the configuration that was overruled, of this home.
 async fn overruled_home(region: &Region, home: &str) {
-    wait_until("the ledger has what was overruled", async || {
-        let path = "/v1/cluster/conflicts?namespace=_system";
-        let ledger = region.call("GET", path, "").await.json();
-        let is_it = |entry: &Value| {
-            let value = entry["value_base64"].as_str().unwrap_or_default();
-            let configuration: Value = serde_json::from_slice(&STANDARD.decode(value).unwrap()).unwrap();
-            (entry["key"] == "shop" && entry["reason"] == "overruled")
-                .then_some(configuration["home_region"] == home)
-        };
-        let found = ledger["conflicts"].as_array().unwrap().iter().filter_map(is_it);
-        check(found.eq([true]), &ledger)
-    })
+    wait_until(
+        "the conflict log contains the overruled configuration",
+        async || {
+            let path = "/v1/cluster/conflicts?namespace=_system";
+            let ledger = region.call("GET", path, "").await.json();
+            let is_it = |entry: &Value| {
+                let value = entry["value_base64"].as_str().unwrap_or_default();
+                let configuration: Value = serde_json::from_slice(&STANDARD.decode(value).unwrap()).unwrap();
+                (entry["key"] == "shop" && entry["reason"] == "overruled")
+                    .then_some(configuration["home_region"] == home)
+            };
+            let found = ledger["conflicts"].as_array().unwrap().iter().filter_map(is_it);
+            check(found.eq([true]), &ledger)
+        },
+    )
     .await;
 }
 
@@ -156,7 +159,7 @@ async fn a_first_home_can_be_used_at_once_where_it_was_asked_for() {
     // The first region by name, ap-south, decides; the client is in eu-west, the home in us-east.
     let (home, mut number) = (json!({"home_region": "us-east"}).to_string(), 0);
     for _ in 0..5 {
-        wait_until("both regions are reached", async || {
+        wait_until("both regions are reachable", async || {
             number += 1;
             let namespace = format!("shop{number}");
             let set = ask(cluster.eu(), "PUT", &namespace, &[], &home).await;
@@ -177,7 +180,7 @@ async fn two_regions_that_set_a_first_home_at_the_same_time_set_one() {
     let (cluster, _wan) = apart().await;
     cluster.linked().await;
     let mut round = 0;
-    wait_until("two requests meet", async || {
+    wait_until("two requests overlap", async || {
         round += 1;
         set_twice(&cluster, &format!("shop{round}")).await
     })
@@ -207,7 +210,7 @@ async fn set_twice(cluster: &Cluster, namespace: &str) -> Result<(), String> {
         (200, _) => &["us-east"],
         _ => &["eu-west"],
     };
-    wait_until("all regions know one home", async || {
+    wait_until("all regions report the same home region", async || {
         let mut known = Vec::new();
         for region in cluster.regions() {
             known.push(ask(region, "GET", namespace, &[], "").await.expect(200).json());
@@ -220,9 +223,13 @@ async fn set_twice(cluster: &Cluster, namespace: &str) -> Result<(), String> {
     for region in cluster.regions() {
         let path = "/v1/cluster/conflicts?namespace=_system";
         let ledger = region.call("GET", path, "").await.expect(200).json();
-        assert_eq!(ledger["conflicts"], json!([]), "there were never two");
+        assert_eq!(
+            ledger["conflicts"],
+            json!([]),
+            "there must never be two home regions"
+        );
     }
-    check(homes.len() == 1, format!("one came after the other: {said}"))
+    check(homes.len() == 1, format!("the requests did not overlap: {said}"))
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -230,7 +237,7 @@ async fn without_the_region_that_decides_a_first_home_takes_force() {
     let (cluster, _wan) = apart().await;
     cluster.linked().await;
     cluster.ap().stop().await;
-    wait_until("us notices that ap is gone", async || {
+    wait_until("us-east detects that ap-south is down", async || {
         let refused = configure(cluster.us(), json!({"home_region": "us-east"})).await;
         // A request that was on its way when ap stopped is told that it was not answered.
         let says = |words: &str| refused.json()["detail"].as_str().unwrap().contains(words);

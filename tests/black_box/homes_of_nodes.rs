@@ -55,7 +55,7 @@ impl Counted {
         // What is acknowledged before a read begins is seen by it, at whichever home.
         assert!(
             number >= before,
-            "r{register} shows {number} at {} after {before} was acknowledged",
+            "r{register} returned {number} on {} after {before} was acknowledged",
             reader.node()
         );
         self.reads.fetch_add(1, Ordering::SeqCst);
@@ -70,10 +70,7 @@ impl Counted {
         match writer.try_call("PUT", &path(register), &headers, body).await {
             Ok(written) if written.status == 204 => {
                 let is_new = self.all.lock().unwrap().insert((register, next));
-                assert!(
-                    is_new,
-                    "two were told that they have written {next} to r{register}"
-                );
+                assert!(is_new, "two writes of {next} to r{register} were acknowledged");
                 self.acknowledged[register].fetch_max(next, Ordering::SeqCst);
             }
             Ok(refused) if [412, 503, 504].contains(&refused.status) => {
@@ -104,7 +101,7 @@ fn is_unknown(answer: &Answer) -> bool {
 async fn moved(nodes: &[Arc<Region>], turn: usize, home: &str) {
     let wanted = json!({"home_region": home}).to_string().into_bytes();
     let mut turn = turn;
-    wait_until(&format!("the home is in {home}"), async || {
+    wait_until(&format!("the home region is {home}"), async || {
         turn += 1;
         let node = &nodes[turn % nodes.len()];
         let timeout = [("atoll-timeout-ms", "5000")];
@@ -148,7 +145,7 @@ async fn homes_of_three_nodes_move_under_load_while_their_nodes_are_killed() {
         };
         // Someone leads there, and has writes under way.
         let before = so_far();
-        wait_until("clients get on", async || {
+        wait_until("clients make progress", async || {
             check(so_far() > before + 20, format!("{} of {before}", so_far()))
         })
         .await;
@@ -193,7 +190,7 @@ async fn homes_of_three_nodes_move_under_load_while_their_nodes_are_killed() {
     for register in 0..REGISTERS {
         let acknowledged = counted.acknowledged[register].load(Ordering::SeqCst);
         for node in &nodes {
-            let read = wait_until("the home answers", async || {
+            let read = wait_until("the home region responds", async || {
                 let read = node.try_call("GET", &path(register), &HEADERS, Vec::new()).await;
                 let read = read.map_err(|error| error.to_string())?;
                 check(read.status == 200, read.text()).map(|()| read)

@@ -50,7 +50,7 @@ async fn start() -> (Cluster, PathBuf) {
     let (us, authority) = (cluster.us(), certificates.join("ca.pem"));
     copy(&certificates, us);
     us.spawn(&["--begin-empty"]);
-    wait_until("it takes writes", async || {
+    wait_until("the node accepts writes", async || {
         let ran = at(us, &authority, &["put", "shop", "k", "v"]);
         check(ran.code == Some(0), ran.err)
     })
@@ -97,7 +97,7 @@ async fn commands_and_other_clients_are_served_and_others_told_why_not() {
         Command::new("curl").args(all).output()
     };
     match curl(&["--upload-file", us.config().to_str().unwrap()]) {
-        Err(error) => println!("SKIPPED: another client, since curl cannot be run: {error}"),
+        Err(error) => println!("SKIPPED: third-party client check, because curl cannot be run: {error}"),
         Ok(put) => {
             assert!(put.status.success(), "{put:?}");
             let read = curl(&["--tls-max", "1.2"]).unwrap();
@@ -139,12 +139,11 @@ async fn a_certificate_is_renewed_and_no_request_is_lost() {
     let path = us.certificates().join("https.pem");
     let good = read(&path);
     std::fs::write(&path, &good[..good.len() / 2]).unwrap();
-    us.waits_for_log("the files of the certificate for HTTPS cannot be used")
-        .await;
+    us.waits_for_log("cannot reload the HTTPS certificate").await;
     at(us, &authority, &["put", "shop", "k", "old"]).expect(0);
 
     copy(&other, us);
-    wait_until("the node shows the new one", async || {
+    wait_until("the node presents the new certificate", async || {
         // Also those who come just then are served.
         at(us, &both, &["put", "shop", "k", "new"]).expect(0);
         let ran = at(us, &other.join("ca.pem"), &["get", "shop", "k"]);
@@ -174,7 +173,7 @@ async fn who_stops_in_the_handshake_is_given_up_and_stops_nobody() {
     for mut connection in silent {
         let mut last_words = Vec::new();
         let ended = tokio::time::timeout(DEADLINE, connection.read_to_end(&mut last_words));
-        ended.await.expect("the node closes it").unwrap();
+        ended.await.expect("the node closes the connection").unwrap();
     }
     us.stop().await;
 }

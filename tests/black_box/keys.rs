@@ -36,7 +36,7 @@ async fn read(node: &Region, key: &str) -> u16 {
 }
 
 async fn waits_for(node: &Region, key: &str, status: u16) {
-    wait_until(&format!("{} answers {status}", node.node()), async || {
+    wait_until(&format!("{} responds with {status}", node.node()), async || {
         let found = read(node, key).await;
         check(found == status, found)
     })
@@ -112,7 +112,7 @@ async fn a_node_that_others_reach_says_which_command_lets_it_start() {
     std::fs::write(&newest, format!("2 {second}")).unwrap();
     as_admin(&newest, us, &["key", "list"]).expect(1);
     as_admin(auth_key, us, &["config", "reload"]).expect(0);
-    wait_until("the new version counts", async || {
+    wait_until("the new version is accepted", async || {
         let ran = as_admin(&newest, us, &["key", "list"]);
         check(ran.code == Some(0), ran.err)
     })
@@ -162,19 +162,19 @@ async fn keys_are_known_in_all_regions_and_a_revocation_wins_over_a_rotation_els
     atoll(&["key", "init", "--dir", ap.certificates().to_str().unwrap()]).expect(0);
     // What it is asked with ends by it, so that nobody hears of its success.
     as_admin(&auth_key, ap, &["config", "reload"]);
-    wait_until("status names the region", async || {
+    wait_until("status reports the auth.key mismatch", async || {
         let status = as_admin(&auth_key, us, &["status"]);
-        check(status.out.contains("another auth.key"), status.out)
+        check(status.out.contains("auth.key differs"), status.out)
     })
     .await;
     as_admin(&auth_key, us, &[&writer[..], &["--wait"]].concat())
         .expect(0)
-        .says(&["ap-south has another auth.key"]);
+        .says(&["ap-south has a different auth.key"]);
 
     for path in ["/metrics", "/health/region", "/health/ready"] {
         let told = us.call("GET", path, "").await.text();
         for name in [&id, "hidden-name", "shop"] {
-            assert!(!told.contains(name), "{path} tells {name}: {told}");
+            assert!(!told.contains(name), "{path} leaks {name}: {told}");
         }
     }
 }
@@ -296,7 +296,7 @@ async fn the_audit_log_tells_who_has_made_and_ended_which_key_and_no_secret() {
         format!("key.revoke {id}  200"),
     ];
     // What became of it is written when it was answered.
-    wait_until("the log has what ada has done", async || {
+    wait_until("the audit log contains ada's requests", async || {
         let shown = audit(&["show", "--who", "ada"]).expect(0).out;
         let told = shown.lines().filter_map(|line| line.split_once("  127.0.0.1  "));
         let told: Vec<&str> = told.map(|(_, told)| told).collect();

@@ -38,7 +38,7 @@ pub(crate) async fn ask(
 /// Whether a request was on its way to another region when the link was lost, so that nobody knows what has become of it,
 /// or found no link. Machines that stall for longer than the links' timeout have such moments.
 pub(crate) fn is_lost(answer: &Answer) -> bool {
-    let lost = ["has not answered", "cannot be reached"];
+    let lost = ["did not respond", "cannot be reached"];
     answer.status == 503 && lost.iter().any(|words| answer.text().contains(words))
 }
 
@@ -53,7 +53,7 @@ pub(crate) async fn ask_afar(
     static REQUESTS: AtomicU64 = AtomicU64::new(0);
     let key = format!("request-{}", REQUESTS.fetch_add(1, Ordering::Relaxed));
     let headers = [headers, &[("Idempotency-Key", key.as_str())]].concat();
-    wait_until("the region that is to answer is reached", async || {
+    wait_until("the target region is reachable", async || {
         let answer = ask(region, method, path, &headers, body).await;
         check(!is_lost(&answer), answer.text()).map(|()| answer)
     })
@@ -88,23 +88,26 @@ async fn a_session_whose_region_is_cut_off_ends_in_504_or_is_answered_there() {
     ask(us, "PUT", K, &[], "old").await.expect(204);
     cluster.converged().await;
     // What us writes goes nowhere; requests to it still arrive from eu, and are answered on their own way.
-    let (token, refused) = wait_until("eu is asked before it notices the loss of its link", async || {
-        for peer in [eu, ap] {
-            wan.heal(us, peer).await;
-        }
-        cluster.linked().await;
-        for peer in [eu, ap] {
-            wan.cut(us, peer).await;
-        }
-        let written = ask(us, "PUT", K, &[], "new").await.expect(204);
-        let token = written.header("atoll-session").to_owned();
-        let waiting = [("Atoll-Session", token.as_str()), ("Atoll-Timeout-Ms", "400")];
-        let refused = ask(eu, "GET", K, &waiting, "").await;
-        match refused.status {
-            503 => Err(refused.text()),
-            _ => Ok((token, refused.problem(504, "timeout"))),
-        }
-    })
+    let (token, refused) = wait_until(
+        "eu-west receives a request before it detects the link failure",
+        async || {
+            for peer in [eu, ap] {
+                wan.heal(us, peer).await;
+            }
+            cluster.linked().await;
+            for peer in [eu, ap] {
+                wan.cut(us, peer).await;
+            }
+            let written = ask(us, "PUT", K, &[], "new").await.expect(204);
+            let token = written.header("atoll-session").to_owned();
+            let waiting = [("Atoll-Session", token.as_str()), ("Atoll-Timeout-Ms", "400")];
+            let refused = ask(eu, "GET", K, &waiting, "").await;
+            match refused.status {
+                503 => Err(refused.text()),
+                _ => Ok((token, refused.problem(504, "timeout"))),
+            }
+        },
+    )
     .await;
     assert!(refused.text().contains("us-east"), "{}", refused.text());
     let age = ask(
@@ -124,7 +127,7 @@ async fn a_session_whose_region_is_cut_off_ends_in_504_or_is_answered_there() {
     wan.heal(us, eu).await;
     wan.heal(us, ap).await;
     // The link may have been lost, and is then made anew.
-    let read = wait_until("the session is answered", async || {
+    let read = wait_until("the session read succeeds", async || {
         let read = ask(eu, "GET", K, &[("Atoll-Session", &token)], "").await;
         match read.status {
             200 => Ok(read),
@@ -155,7 +158,7 @@ async fn what_a_majority_has_acknowledged_a_majority_reads() {
         .expect(204);
     cluster.ap().stop().await;
     let headers = [MAJORITY, ("Atoll-Timeout-Ms", "300")];
-    let alone = wait_until("the write is durable here within its time", async || {
+    let alone = wait_until("the write is locally durable before the timeout", async || {
         let alone = ask(cluster.us(), "PUT", K, &headers, "alone")
             .await
             .problem(504, "timeout");

@@ -46,7 +46,7 @@ async fn a_region_on_an_empty_disk_is_a_new_incarnation_and_gets_its_data_back()
 /// Waits until nobody could give the past of the others by its log.
 async fn logs_are_cut(regions: &[&Arc<Region>]) {
     for region in regions {
-        wait_until("the log is cut", async || {
+        wait_until("the log is truncated", async || {
             let bytes = region.status().await["log_bytes"].clone();
             check(bytes == 0, format!("{bytes} bytes"))
         })
@@ -128,7 +128,7 @@ async fn an_empty_region_waits_for_a_region_that_may_have_its_data() {
         std::fs::remove_dir_all(region.data()).unwrap();
         region.start().await;
     }
-    wait_until("us-east says for whom it waits", async || {
+    wait_until("us-east reports that it is waiting for ap-south", async || {
         let status = us.status().await.to_string();
         check(status.contains("waiting for ap-south"), status)
     })

@@ -5,9 +5,9 @@
 //! takes time is polled until it holds or [`harness::DEADLINE`] has passed.
 #![allow(
     clippy::unwrap_used,
-    reason = "helpers of tests fail with the line that unwrapped, as tests do"
+    reason = "test helpers may panic, like the tests themselves"
 )]
-#![allow(clippy::too_many_lines, reason = "a test is one story")]
+#![allow(clippy::too_many_lines, reason = "a test reads best as one scenario")]
 
 mod harness;
 

@@ -68,11 +68,11 @@ async fn metrics_are_those_that_are_documented_and_follow_what_is_done() {
     }
     cluster.converged().await;
     // Lag is looked at once a second, digests are told each five.
-    let text = wait_until("all metrics are there", async || {
+    let text = wait_until("all metrics are exposed", async || {
         let text = metrics(us).await;
         let (shown, documented) = (shown(&text), documented());
         let both = format!(
-            "only shown: {:?}, only documented: {:?}",
+            "only exposed: {:?}, only documented: {:?}",
             shown.difference(&documented).collect::<Vec<_>>(),
             documented.difference(&shown).collect::<Vec<_>>(),
         );

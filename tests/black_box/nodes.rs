@@ -47,7 +47,7 @@ pub(crate) async fn takes_writes(node: &Region) {
     for key in 0..64 {
         let path = format!("/v1/data/shop/registers/probe-{key}");
         let timeout = [("atoll-timeout-ms", "2000")];
-        wait_until(&format!("{} takes writes", node.node()), async || {
+        wait_until(&format!("{} accepts writes", node.node()), async || {
             match node.try_call("PUT", &path, &timeout, b"probe".to_vec()).await {
                 Ok(answer) => check(answer.status < 300, answer.text()),
                 Err(error) => Err(error.to_string()),
@@ -149,10 +149,10 @@ async fn a_node_with_an_empty_disk_takes_part_when_it_was_removed_and_added() {
     let empty = tempfile::tempdir().unwrap();
     nodes[2].set_data(empty.path());
     let changing = async {
-        wait_until("it says what it waits for", async || {
+        wait_until("the node logs that it must be added", async || {
             let log = nodes[2].log();
             check(
-                log.contains("its region is in use without this node: `atoll node add us-east-3`"),
+                log.contains("the region is running without this node: run `atoll node add us-east-3`"),
                 log,
             )
         })
@@ -162,7 +162,7 @@ async fn a_node_with_an_empty_disk_takes_part_when_it_was_removed_and_added() {
         let url = nodes[0].url();
         atoll(&["node", "add", "us-east-3", "--endpoint", &url])
             .expect(1)
-            .says(&["whose disk is gone", "`atoll node remove us-east-3` first"]);
+            .says(&["whose disk was lost", "`atoll node remove us-east-3` first"]);
         changed(&nodes[1], &["node", "remove", "us-east-3"]).await;
         changed(&nodes[0], &["node", "add", "us-east-3"]).await;
     };
@@ -180,15 +180,15 @@ async fn shrinks_to_its_last_node(us: &[Arc<Region>], eu: &Region) {
     us[0].kill();
     takes_writes(&us[1]).await;
     us[1].put("without the first", b"2").await;
-    wait_until("eu-west has it", async || {
+    wait_until("the write reaches eu-west", async || {
         let found = eu.get("without the first").await;
-        check(found.as_deref() == Some(b"2"), "not there")
+        check(found.as_deref() == Some(b"2"), "not found")
     })
     .await;
     changed(&us[2], &["node", "remove", "us-east-1"]).await;
     changed(&us[2], &["node", "remove", "us-east-2", "--fewer-copies"]).await;
     let eventual = [("atoll-consistency", "eventual")];
-    wait_until("the removed one answers no more", async || {
+    wait_until("the removed node rejects requests", async || {
         let path = "/v1/data/shop/registers/before";
         let asked = us[1].try_call("GET", path, &eventual, Vec::new()).await.unwrap();
         let is_refused = asked.status == 503 && asked.text().contains("was removed from its region");
@@ -197,9 +197,9 @@ async fn shrinks_to_its_last_node(us: &[Arc<Region>], eu: &Region) {
     .await;
     let url = us[2].url();
     let last = ["node", "remove", "us-east-3", "--endpoint", &url];
-    wait_until("the last one stays", async || {
+    wait_until("removal of the last node is rejected", async || {
         let ran = tokio::task::block_in_place(|| atoll(&last));
-        check(ran.err.contains("us-east-3 is the only node"), &ran.err)
+        check(ran.err.contains("us-east-3 is the only active node"), &ran.err)
     })
     .await;
     takes_writes(&us[2]).await;
@@ -231,14 +231,14 @@ async fn a_region_grows_from_one_node_to_three_and_shrinks_while_it_serves() {
     let url = us[0].url();
     us[0].edit_config(|_| alone.replace("us-east", "us-west"));
     atoll(&["config", "reload", "--endpoint", &url]).expect(1).says(&[
-        "the configuration stays as it is",
-        "region us-east is only in one of both files",
+        "the configuration was not reloaded",
+        "region us-east was added or removed",
     ]);
     for node in first {
         node.edit_config(|_| all.clone());
         let url = node.url();
         let reloaded = tokio::task::block_in_place(|| atoll(&["config", "reload", "--endpoint", &url]));
-        assert!(reloaded.expect(0).out.contains("in force since"));
+        assert!(reloaded.expect(0).out.contains("active since"));
     }
     for (number, node) in [(2, &us[1]), (3, &us[2])] {
         let name = format!("us-east-{number}");
@@ -248,7 +248,7 @@ async fn a_region_grows_from_one_node_to_three_and_shrinks_while_it_serves() {
     let listed = tokio::task::block_in_place(|| atoll(&["node", "list", "--endpoint", &url])).expect(0);
     assert_eq!(listed.out.matches("active").count(), 3, "{}", listed.out);
     assert!(
-        listed.out.contains("all partitions are as wanted"),
+        listed.out.contains("all partitions are settled"),
         "{}",
         listed.out
     );
@@ -263,13 +263,13 @@ async fn a_region_grows_from_one_node_to_three_and_shrinks_while_it_serves() {
     us[2].edit_config(|_| alone.clone());
     atoll(&["config", "reload", "--endpoint", &us[2].url()])
         .expect(1)
-        .says(&["us-east-3 is not in region us-east any more"]);
+        .says(&["us-east-3 is no longer listed in region us-east"]);
     assert_eq!(us[2].get("before").await.unwrap(), b"1");
 }
 
 /// Waits until a node shows that so many of its region lead all partitions.
 async fn share_the_lead(node: &Region, nodes: usize) {
-    wait_until("it shows who leads what", async || {
+    wait_until("leadership is distributed", async || {
         let status = node.status().await;
         let shown = status["nodes"].as_array().unwrap().iter();
         let led = shown.filter_map(|node| node["partitions_led"].as_u64());
@@ -289,7 +289,7 @@ async fn answers_name_the_leader_which_status_shows_with_what_it_leads() {
     for key in 0..64 {
         let path = format!("/v1/data/shop/registers/probe-{key}");
         // Leaders may move while nodes that have started late get back what they should lead.
-        let leader = wait_until("all nodes name one leader", async || {
+        let leader = wait_until("all nodes report the same leader", async || {
             let mut named = Vec::new();
             for node in nodes {
                 let answer = node.call("GET", &path, "").await.expect(200);
@@ -304,11 +304,11 @@ async fn answers_name_the_leader_which_status_shows_with_what_it_leads() {
     let names: Vec<String> = nodes.iter().map(|node| node.node()).collect();
     assert!(
         leaders.iter().all(|leader| names.contains(leader)),
-        "{leaders:?} of {names:?}"
+        "{leaders:?} is not a subset of {names:?}"
     );
     assert!(
         leaders.len() > 1,
-        "16 partitions are led by more than {leaders:?}"
+        "expected several leaders for 16 partitions, got {leaders:?}"
     );
     for node in nodes {
         share_the_lead(node, 3).await;
@@ -340,17 +340,14 @@ async fn who_is_missing_is_named_and_without_a_majority_traffic_is_sent_elsewher
     };
     nodes[2].kill();
     let gone = nodes[2].node();
-    wait_until(
-        "the others lead everything without the one that is gone",
-        async || {
-            let status = nodes[0].status().await;
-            let is_suspected = state_of(&status, &gone) == "suspected";
-            check(is_suspected && status["leaderless"] == json!([]), &status)
-        },
-    )
+    wait_until("the remaining nodes lead all partitions", async || {
+        let status = nodes[0].status().await;
+        let is_suspected = state_of(&status, &gone) == "suspected";
+        check(is_suspected && status["leaderless"] == json!([]), &status)
+    })
     .await;
     nodes[1].kill();
-    wait_until("it says that it is alone", async || {
+    wait_until("the last node reports the loss of quorum", async || {
         let status = nodes[0].status().await;
         let reasons = status["reasons"].to_string();
         let is_named = reasons.contains(&nodes[1].node()) && reasons.contains(&gone);
@@ -361,14 +358,14 @@ async fn who_is_missing_is_named_and_without_a_majority_traffic_is_sent_elsewher
     .await;
     nodes[0].call("GET", "/health/region", "").await.expect(503);
     let path = "/v1/data/shop/registers/probe-1";
-    wait_until("writes are refused at once", async || {
+    wait_until("writes are rejected immediately", async || {
         let refused = nodes[0].call("PUT", path, "x").await;
         let is_named = refused.status == 503 && refused.text().contains("too few nodes");
         check(is_named, refused.text())
     })
     .await;
     let removing = ["node", "remove", &gone, "--endpoint", &nodes[0].url()];
-    let refused = tokio::task::block_in_place(|| atoll(&removing)).says(&["Nothing was done"]);
+    let refused = tokio::task::block_in_place(|| atoll(&removing)).says(&["Nothing was changed"]);
     assert!(!refused.err.contains("may or may not"), "{}", refused.err);
     let eventual = [("atoll-consistency", "eventual")];
     let read = nodes[0].try_call("GET", path, &eventual, Vec::new());

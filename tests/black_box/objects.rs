@@ -34,7 +34,7 @@ async fn start() -> Cluster {
 async fn create_bucket(cluster: &Cluster) {
     cluster.linked().await;
     run(cluster.us(), &["bucket", "create", "photos"]).expect(0);
-    wait_until("eu-west knows the bucket", async || {
+    wait_until("eu-west lists the bucket", async || {
         let listed = run(cluster.eu(), &["bucket", "list"]);
         check(listed.out == "photos\n", listed.err + &listed.out)
     })
@@ -74,7 +74,7 @@ async fn objects_are_in_all_regions_and_stay_when_one_is_killed() {
     ];
     run(us, &put).expect(0);
     let again = run(us, &put).expect(0).out;
-    assert!(again.contains("3 more had not changed"), "{again}");
+    assert!(again.contains("3 more unchanged"), "{again}");
     us.kill();
     us.start().await;
 
@@ -91,7 +91,7 @@ async fn objects_are_in_all_regions_and_stay_when_one_is_killed() {
         }
     }
     run(eu, &["object", "rm", "--recursive", "photos/2026"]).expect(0);
-    wait_until("us-east lists nothing", async || {
+    wait_until("us-east lists no objects", async || {
         let listed = run(us, &["object", "list", "photos", "--recursive"]).expect(0);
         check(listed.out.is_empty(), listed.out)
     })
@@ -120,7 +120,7 @@ async fn objects_that_share_a_thin_link_all_arrive() {
         "photos/2026",
     ];
     run(cluster.us(), &put).expect(0);
-    wait_until("eu-west has got all chunks", async || {
+    wait_until("eu-west has pulled all chunks", async || {
         let metrics = cluster.eu().call("GET", "/metrics", "").await.text();
         let pulled = metrics
             .lines()
@@ -148,12 +148,12 @@ async fn of_two_regions_that_take_a_lock_at_once_one_gets_it() {
         });
         let ran = takers.map(|taker| taker.join().unwrap());
         let winner = ran.iter().position(|ran| ran.code == Some(0));
-        let winner = winner.unwrap_or_else(|| panic!("nobody gets it: {ran:?}"));
+        let winner = winner.unwrap_or_else(|| panic!("neither region acquired the lock: {ran:?}"));
         let [one, other] = ran;
         let loser = if winner == 0 { other } else { one };
         loser.expect(1).says(&["PreconditionFailed"]);
         for node in nodes {
-            wait_until("both regions show who has it", async || {
+            wait_until("both regions return the lock holder", async || {
                 let shown = run(node, &["object", "get", &object, "-"]);
                 check(shown.out == nodes[winner].url(), shown.err + &shown.out)
             })

@@ -30,7 +30,7 @@ async fn a_paused_region_diverges_and_converges_when_resumed() {
     assert_eq!(us.members("set").await, ["old"]);
     assert_eq!(eu.get("only-us").await, None);
     assert_eq!(ap.count("counter").await, 7);
-    us.waits_for_peer("eu-west", "with 3 changes to come", |shown| {
+    us.waits_for_peer("eu-west", "with a backlog of 3 changes", |shown| {
         shown["backlog_changes"] == 3
     })
     .await;

@@ -8,12 +8,12 @@ use crate::harness::{Cluster, Region, check, wait_until};
 async fn fill(nodes: &[Arc<Region>], mut written: usize) -> usize {
     for node in nodes {
         // Nodes hear once a second what the others have.
-        wait_until("the quota is used up", async || {
+        wait_until("the quota is exhausted", async || {
             let path = format!("/v1/data/shop/registers/k{written}");
             let answer = node.call("PUT", &path, "x").await;
             if answer.status == 204 {
                 written += 1;
-                return Err(format!("there are {written} records"));
+                return Err(format!("{written} records written"));
             }
             answer.problem(507, "quota_exceeded");
             Ok(())
@@ -38,7 +38,7 @@ async fn a_quota_counts_what_all_nodes_have_also_when_they_were_restarted() {
     }
     let written = fill(nodes, written).await;
     for node in nodes {
-        wait_until("each node shows what all have", async || {
+        wait_until("each node reports the region's total usage", async || {
             let shown = node.call("GET", "/v1/data/shop", "").await.expect(200).json();
             check(shown["used_records"] == written, shown)
         })
@@ -48,7 +48,7 @@ async fn a_quota_counts_what_all_nodes_have_also_when_they_were_restarted() {
         let path = format!("/v1/data/shop/registers/k{key}");
         nodes[0].call("DELETE", &path, "").await.expect(204);
     }
-    wait_until("there is room again", async || {
+    wait_until("writes are accepted again", async || {
         let answer = nodes[1].call("PUT", "/v1/data/shop/registers/new", "x").await;
         check(answer.status == 204, answer.text())
     })

@@ -34,11 +34,11 @@ async fn a_certificate_of_another_authority_is_refused() {
     atoll(&["certs", "init", "--cluster", &cluster.name, "--dir", dir]).expect(0);
     certify(eu, &other);
     eu.start().await;
-    us.waits_for_error("eu-west", "authority").await;
-    eu.waits_for_error("us-east", "authority").await;
+    us.waits_for_error("eu-west", "cluster's CA").await;
+    eu.waits_for_error("us-east", "cluster's CA").await;
     us.waits_for_link("eu-west", "down").await;
-    us.waits_for_log("authority").await;
-    eu.waits_for_log("authority").await;
+    us.waits_for_log("cluster's CA").await;
+    eu.waits_for_log("cluster's CA").await;
     others_work(&cluster).await;
     // With the right ones it is let in again, with nothing else to do.
     eu.stop().await;
@@ -78,10 +78,8 @@ async fn a_region_that_the_configuration_does_not_have_is_refused() {
         shown["last_error"].as_str().unwrap().contains("regions.toml"),
         "{shown}"
     );
-    eu.waits_for_log("which this node's regions.toml does not have")
-        .await;
-    us.waits_for_log("which this node's regions.toml does not have")
-        .await;
+    eu.waits_for_log("which is not in this node's regions.toml").await;
+    us.waits_for_log("which is not in this node's regions.toml").await;
 }
 
 /// Gives a region a certificate that is a day long and ends then.

@@ -74,7 +74,10 @@ async fn what_a_lost_region_sent_to_one_peer_reaches_the_other() {
     assert_eq!(ap.get("a").await.unwrap(), b"from us");
     assert_eq!(ap.get("b").await.unwrap(), b"after us");
     assert_eq!(ap.members("set").await, ["y"]);
-    assert!(ap.conflicts().await.is_empty(), "it has seen what it overwrote");
+    assert!(
+        ap.conflicts().await.is_empty(),
+        "a causally later write must not conflict"
+    );
     us.start().await;
     us.resume("ap-south").await;
     cluster.linked().await;
@@ -93,7 +96,10 @@ async fn a_dependency_of_a_paused_region_is_fetched_from_who_sent_the_dependent(
     has(eu, "k", "from us").await;
     eu.put("k", "after us").await;
     has(ap, "k", "after us").await;
-    assert!(ap.conflicts().await.is_empty(), "it has seen what it overwrote");
+    assert!(
+        ap.conflicts().await.is_empty(),
+        "a causally later write must not conflict"
+    );
     ap.resume("us-east").await;
     cluster.converged().await;
 }

@@ -56,7 +56,7 @@ async fn shipping_resumes_from_the_watermark_after_a_restart_of_either_side() {
         us.put(&format!("during/{number}"), "v").await;
     }
     // At once where a region has one node; others show what they have applied.
-    us.waits_for_peer("eu-west", "with 30 changes to come", |shown| {
+    us.waits_for_peer("eu-west", "with a backlog of 30 changes", |shown| {
         shown["backlog_changes"] == 30
     })
     .await;
@@ -64,7 +64,7 @@ async fn shipping_resumes_from_the_watermark_after_a_restart_of_either_side() {
     us.start().await;
     us.put("k", "1").await;
     // What the peer has is not known before it says so; less than what it lacks is never shown.
-    us.waits_for_peer("eu-west", "with 31 changes to come", |shown| {
+    us.waits_for_peer("eu-west", "with a backlog of at least 31 changes", |shown| {
         shown["backlog_changes"].as_u64().unwrap() >= 31
     })
     .await;
@@ -93,7 +93,7 @@ async fn a_region_alone_serves_and_says_who_is_missing() {
     us.call("GET", "/health/region", "").await.expect(200);
     us.waits_for_state("healthy").await;
     // The lag is true when nothing is heard: it grows.
-    wait_until("the lag shows", async || {
+    wait_until("the reported lag reaches one second", async || {
         let shown = us.peer("eu-west").await;
         if shown["lag_ms"].as_u64().is_some_and(|lag| lag >= 1000) {
             Ok(())

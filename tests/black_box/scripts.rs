@@ -75,7 +75,7 @@ async fn a_setting_that_is_changed_leaves_the_others_also_those_changed_elsewher
         "conflict_policy": "siblings", "home_region": "us-east", "mode": "home_writes", "default_consistency": "eventual",
     });
     for region in cluster.regions() {
-        wait_until("the region knows all settings", async || {
+        wait_until("the region has all settings", async || {
             let found = configuration(region).await;
             check(found == expected, found)
         })

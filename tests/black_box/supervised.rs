@@ -51,7 +51,7 @@ fn spawn_with_pipe(region: &Region, variables: &[(&str, &str)]) -> Process {
 }
 
 async fn serves(region: &Region) {
-    wait_until("it takes writes", async || {
+    wait_until("the node accepts writes", async || {
         match region
             .try_call("PUT", "/v1/data/shop/registers/k", &[], b"v".to_vec())
             .await
@@ -81,7 +81,10 @@ async fn a_node_goes_on_when_nobody_reads_its_log() {
         process.signal(Signal::HUP);
         us.put(&number.to_string(), "w").await;
     }
-    assert!(process.0.try_wait().unwrap().is_none(), "it runs");
+    assert!(
+        process.0.try_wait().unwrap().is_none(),
+        "the process must still be running"
+    );
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -108,7 +111,7 @@ async fn a_hang_up_makes_a_node_read_its_files_again() {
     let before = config().await;
     us.edit_config(|text| format!("{text}shutdown_grace_ms = 5000\n"));
     us.signal(Signal::HUP);
-    wait_until("the other configuration is in force", async || {
+    wait_until("the new configuration is active", async || {
         let now = config().await;
         check(now["version"] != before["version"] && now["next"].is_null(), now)
     })
@@ -154,7 +157,7 @@ async fn sighup_during_startup_reloads_the_configuration_afterwards() {
     let us = cluster.us();
     let require_keys = |text| format!("{text}[auth]\nanonymous = \"reader\"\n");
     let _process = hang_up_during_startup(us, require_keys, || spawn_with_pipe(us, &[])).await;
-    wait_until("the new configuration is in force", async || {
+    wait_until("the new configuration is active", async || {
         let answer = us.try_call("GET", "/v1/cluster/status", &[], Vec::new()).await;
         let status = answer.map_err(|error| error.to_string())?.status;
         check(status == 401, status)

@@ -68,7 +68,7 @@ async fn a_write_is_followed_into_every_region() {
 
     // Each node exports its own spans, in its own time.
     let request = "PUT /v1/data/{namespace}/registers/{key}";
-    let found = wait_until("the write was followed", async || {
+    let found = wait_until("all spans of the write are exported", async || {
         let spans = spans.lock().unwrap().clone();
         let count = |name: &str| spans.iter().filter(|span| span.name == name).count();
         let is_all = count(request) > 0 && count("commit") > 0 && count("apply in another region") == 2;

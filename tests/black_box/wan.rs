@@ -50,14 +50,14 @@ async fn links_of_180_ms_that_lose_one_percent_converge() {
     let measured = |shown: &Value| shown["rtt_ms"].is_f64();
     let shown = cluster
         .us()
-        .waits_for_peer("ap-south", "with a distance", measured);
+        .waits_for_peer("ap-south", "with a measured round-trip time", measured);
     let shown = shown.await;
     assert!(shown["rtt_ms"].as_f64().unwrap() >= 180.0, "{shown}");
     all_arrives(&cluster, loads).await;
     for from in cluster.regions() {
         for to in cluster.regions().iter().filter(|to| to.id != from.id) {
             // Heartbeats go on, so there is loss in the end, however little the load was.
-            wait_until("packets pass and are lost", async || {
+            wait_until("the relay has both delivered and dropped packets", async || {
                 let counts = wan.counts(from, to).await;
                 let is_lossy = counts["dropped"]["loss"].as_u64() > Some(0);
                 check(is_lossy && counts["packets"].as_u64() > Some(100), counts)
@@ -116,7 +116,7 @@ async fn a_partition_under_load_heals() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "takes over a minute; docs/testing.md says when to run it"]
+#[ignore = "takes over a minute; see docs/testing.md for when to run it"]
 async fn a_partition_of_one_minute_under_load_heals() {
     a_partition_heals(Duration::from_secs(60)).await;
 }
@@ -266,7 +266,11 @@ async fn the_command_line_shows_and_changes_the_links_of_a_running_relay() {
         .says(&["--rtt"]);
     atoll(&["wan", "show", "--control", "127.0.0.1:1"])
         .expect(1)
-        .says(&["no relay answers at http://127.0.0.1:1", "atoll wan", "--control"]);
+        .says(&[
+            "cannot reach a relay at http://127.0.0.1:1",
+            "atoll wan",
+            "--control",
+        ]);
 }
 
 #[tokio::test(flavor = "multi_thread")]

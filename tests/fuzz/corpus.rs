@@ -30,7 +30,10 @@ pub(crate) fn of(target: &Target) -> Vec<Entry> {
         .map(|file| {
             let file = file.expect("the corpus is readable");
             Entry {
-                name: file.file_name().into_string().expect("names are text"),
+                name: file
+                    .file_name()
+                    .into_string()
+                    .expect("file names are valid UTF-8"),
                 bytes: fs::read(file.path()).expect("the corpus is readable"),
             }
         })

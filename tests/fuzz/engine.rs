@@ -98,6 +98,6 @@ pub(crate) fn found(target: &Target, input: &[u8]) -> Box<Found> {
     let failure = judge(target, &input).err();
     Box::new(Found {
         input,
-        failure: failure.unwrap_or_else(|| Failure("time: it did not fail again".to_owned())),
+        failure: failure.unwrap_or_else(|| Failure("time: the failure did not reproduce".to_owned())),
     })
 }

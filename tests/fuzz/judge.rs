@@ -78,14 +78,14 @@ pub(crate) fn judge(target: &Target, input: &[u8]) -> Result<Verdict, Failure> {
     let bytes_max = budget.fixed_bytes + budget.bytes_per_byte * size;
     if usage.peak_bytes > bytes_max {
         return Err(Failure(format!(
-            "memory: {} bytes at a time for an input of {size}; {bytes_max} are allowed",
+            "memory: peak of {} bytes for an input of {size} bytes; the limit is {bytes_max}",
             usage.peak_bytes
         )));
     }
     let allocations_max = FIXED_ALLOCATIONS + budget.allocations_per_byte * size as u64;
     if usage.allocations > allocations_max {
         return Err(Failure(format!(
-            "steps: {} allocations for an input of {size}; {allocations_max} are allowed",
+            "steps: {} allocations for an input of {size} bytes; the limit is {allocations_max}",
             usage.allocations
         )));
     }
@@ -119,5 +119,5 @@ fn text_of(payload: &(dyn Any + Send)) -> String {
         .downcast_ref::<&'static str>()
         .copied()
         .or_else(|| payload.downcast_ref::<String>().map(String::as_str));
-    text.unwrap_or("a panic without words").to_owned()
+    text.unwrap_or("non-string panic payload").to_owned()
 }

@@ -12,7 +12,7 @@ use crate::{corpus, judge, seeds};
 pub(crate) fn report(target: &Target, found: &Found) -> String {
     let path = corpus::keep_crash(target, &found.input);
     format!(
-        "{}: {found}\n  kept in {path}; repeat it with: scripts/fuzz --target {} --seconds 0",
+        "{}: {found}\n  saved to {path}; reproduce with: scripts/fuzz --target {} --seconds 0",
         target.name, target.name
     )
 }
@@ -30,7 +30,7 @@ fn number(name: &str) -> Option<u64> {
 }
 
 #[test]
-#[ignore = "runs for as long as it is told: scripts/fuzz"]
+#[ignore = "long-running: use scripts/fuzz"]
 fn long_run() {
     let wanted = option("ATOLL_FUZZ_TARGET");
     let chosen: Vec<_> = targets::ALL
@@ -40,7 +40,7 @@ fn long_run() {
     let names: Vec<_> = targets::ALL.iter().map(|target| target.name).collect();
     assert!(
         !chosen.is_empty(),
-        "there is no such target: use one of {}",
+        "unknown target: use one of {}",
         names.join(", ")
     );
     let clock = || {

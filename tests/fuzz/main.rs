@@ -10,9 +10,9 @@
 //! ```
 #![allow(
     clippy::unwrap_used,
-    reason = "helpers of tests fail with the line that unwrapped, as tests do"
+    reason = "test helpers may panic, like the tests that call them"
 )]
-#![allow(clippy::too_many_lines, reason = "a test is one story")]
+#![allow(clippy::too_many_lines, reason = "a test reads best as one scenario")]
 
 mod corpus;
 mod engine;
@@ -63,7 +63,7 @@ fn the_corpus_is_accepted_and_refused_as_its_names_say() {
                 Some("refused") => Some(Verdict::Refused),
                 Some("crash") => None,
                 _ => panic!(
-                    "{}/{}: name it valid-*, refused-* or crash-*",
+                    "{}/{}: the file name must match valid-*, refused-* or crash-*",
                     target.name, entry.name
                 ),
             };
@@ -83,10 +83,13 @@ fn the_corpus_is_accepted_and_refused_as_its_names_say() {
 #[test]
 fn every_folder_of_the_corpus_has_a_target() {
     let names: BTreeSet<_> = targets::ALL.iter().map(|target| target.name).collect();
-    assert_eq!(names.len(), targets::ALL.len(), "two targets have one name");
+    assert_eq!(names.len(), targets::ALL.len(), "duplicate target name");
     for folder in std::fs::read_dir(corpus::root()).unwrap() {
         let name = folder.unwrap().file_name().into_string().unwrap();
-        assert!(names.contains(name.as_str()), "{name} is the corpus of no target");
+        assert!(
+            names.contains(name.as_str()),
+            "corpus directory {name} has no target"
+        );
     }
 }
 
@@ -96,7 +99,7 @@ fn the_corpus_is_what_real_values_encode_to() {
         let kept = std::fs::read(corpus::root().join(target).join(&name)).unwrap_or_default();
         assert!(
             kept == bytes,
-            "{target}/{name} differs: run scripts/fuzz --write-corpus if the change is meant"
+            "{target}/{name} differs: run scripts/fuzz --write-corpus if the change is intended"
         );
     }
 }
@@ -125,9 +128,7 @@ fn targets_survive_mutated_inputs() {
 fn short_run(target: &Target) -> Result<(), String> {
     let corpus: Vec<_> = corpus::of(target).into_iter().map(|entry| entry.bytes).collect();
     match engine::run(target, &corpus, SEED, Limit::Inputs(INPUTS_PER_TARGET)) {
-        Ok(report) if report.accepted == 0 => {
-            Err(format!("{}: none of its inputs was accepted", target.name))
-        }
+        Ok(report) if report.accepted == 0 => Err(format!("{}: no input was accepted", target.name)),
         Ok(report) => {
             println!(
                 "{:24} {:6} inputs, {:6} accepted",

@@ -101,6 +101,6 @@ fn a_round_trip_that_loses_something_is_found() {
 fn what_is_in_order_passes() {
     let corpus = [b"\x01\x05hello".to_vec()];
     let echo = planted(|input| Verdict::of(input.to_vec() == input));
-    let report = engine::run(&echo, &corpus, 1, Limit::Inputs(10_000)).expect("nothing is wrong with it");
+    let report = engine::run(&echo, &corpus, 1, Limit::Inputs(10_000)).expect("the target has no bug");
     assert_eq!((report.inputs, report.accepted), (10_000, 10_000));
 }

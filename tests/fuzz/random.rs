@@ -32,7 +32,7 @@ impl Random {
         if end == 0 {
             return 0;
         }
-        usize::try_from(self.next() % end as u64).expect("it is less than a usize")
+        usize::try_from(self.next() % end as u64).expect("the remainder fits in a usize")
     }
 
     /// A byte.

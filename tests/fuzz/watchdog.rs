@@ -50,10 +50,7 @@ fn watch(watched: &Weak<Mutex<Work>>) {
         let work = work.lock().unwrap();
         if work.since.elapsed() > HANGS_AFTER {
             let path = corpus::keep_crash(&work.target, &work.input);
-            eprintln!(
-                "target {} does not come back from an input; it is kept in {path}",
-                work.target.name
-            );
+            eprintln!("target {} hung; the input was saved to {path}", work.target.name);
             std::process::exit(101);
         }
     }

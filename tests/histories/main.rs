@@ -3,28 +3,28 @@
 //! only the world around them is another one. The checkers' own tests run here too.
 #![allow(
     clippy::unwrap_used,
-    reason = "helpers of tests fail with the line that unwrapped, as tests do"
+    reason = "test helpers may panic, like the tests that call them"
 )]
 #![allow(
     unreachable_pub,
-    reason = "a program: nothing outside can reach anything, and `pub` says what other modules may use"
+    reason = "a test binary exports nothing, so `pub` only marks items used by other modules"
 )]
 
 #[path = "../../simulations/checkers/mod.rs"]
 mod checkers;
 #[path = "../../simulations/dice.rs"]
-#[allow(dead_code, reason = "the clients draw less than a simulated network does")]
+#[allow(dead_code, reason = "some methods are only used by the simulated network")]
 mod dice;
 #[path = "../../simulations/evidence/mod.rs"]
 mod evidence;
 #[path = "../black_box/harness/mod.rs"]
-#[allow(dead_code, unused_imports, reason = "made for more tests than these")]
+#[allow(dead_code, unused_imports, reason = "the harness is shared with other tests")]
 mod harness;
 #[path = "../../simulations/workload/mod.rs"]
 #[allow(
     dead_code,
     unused_imports,
-    reason = "what the clients do is chosen here, not drawn"
+    reason = "these tests use a fixed workload instead of a generated one"
 )]
 mod workload;
 mod world;
@@ -167,7 +167,7 @@ impl Study {
             let at_home = self.gateway.call(id, read_at_home(), NO_DELAY, FROZEN).await;
             assert!(
                 matches!(&at_home, Called::Answered(answer) if [200, 404].contains(&answer.status().as_u16())),
-                "{id} finds no home that answers: {at_home:?}"
+                "{id} cannot reach the home region: {at_home:?}"
             );
         }
         let evidence = Evidence {
@@ -182,7 +182,10 @@ impl Study {
             .iter()
             .filter(|one| is_done(&one.outcome))
             .count();
-        assert!(done > 100, "only {done} operations were done: nothing was tried");
+        assert!(
+            done > 100,
+            "only {done} operations succeeded, too few for a meaningful test"
+        );
         let mut found = checkers::check_all(&checkers::Study::new(&evidence));
         found.extend(self.recorder.violations());
         assert!(found.is_empty(), "{found:#?}");

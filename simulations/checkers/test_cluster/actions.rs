@@ -19,7 +19,7 @@ pub(crate) fn record(name: &str) -> RecordId {
         "counter" => ("shop", RecordType::Counter),
         "set" => ("shop", RecordType::Set),
         "map" => ("shop", RecordType::Map),
-        other => panic!("{other} is no type of records"),
+        other => panic!("unknown record type: {other}"),
     };
     RecordId::new(namespace.parse().unwrap(), record_type, Key::new(key).unwrap())
 }

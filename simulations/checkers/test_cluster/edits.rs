@@ -26,7 +26,7 @@ pub(crate) fn assert_found(evidence: &Evidence, checker: &str, part: &str) {
     let found = found_by(evidence, checker);
     assert!(
         found.iter().any(|violation| violation.detail.contains(part)),
-        "{checker} did not find {part:?}, but {found:#?}"
+        "expected {checker} to report {part:?}, got {found:#?}"
     );
 }
 
@@ -65,7 +65,7 @@ pub(crate) fn edit_commits(evidence: &mut Evidence, id: usize, edit: impl Fn(&mu
 pub(crate) fn answer(evidence: &mut Evidence, id: usize) -> &mut Answer {
     match &mut evidence.operations[id].outcome {
         Outcome::Done(answer) => answer,
-        other => panic!("there is no answer: {other:?}"),
+        other => panic!("operation did not succeed: {other:?}"),
     }
 }
 
@@ -74,7 +74,7 @@ pub(crate) fn demand(evidence: &mut Evidence, id: usize, demanded: Condition) {
         Action::Put { condition, .. }
         | Action::Add { condition, .. }
         | Action::ChangeMembers { condition, .. } => *condition = demanded,
-        other => panic!("{other:?} demands nothing"),
+        other => panic!("cannot set a precondition on {other:?}"),
     }
 }
 

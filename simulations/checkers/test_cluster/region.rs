@@ -195,7 +195,7 @@ pub(super) fn request_of(operation: &Operation) -> WriteRequest {
                 .collect(),
             remove: sub_keys(remove),
         },
-        other => panic!("{other:?} is no write"),
+        other => panic!("{other:?} is not a write"),
     };
     WriteRequest {
         namespace: record.namespace.clone(),

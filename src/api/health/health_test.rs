@@ -38,7 +38,10 @@ async fn probes_tell_what_serves_and_why_not() {
         let answer = server.call(&format!("GET /health/{probe}")).await.expect(status);
         assert_eq!(answer.json()["state"], "unhealthy", "{probe}");
         let reason = answer.json()["reasons"][0].to_string();
-        assert!(reason.contains("a commit has waited for the disk"), "{reason}");
+        assert!(
+            reason.contains("a commit has been waiting for the disk"),
+            "{reason}"
+        );
     }
     let answer = server.call("HEAD /health/region").await.expect(503);
     assert!(answer.body.is_empty());

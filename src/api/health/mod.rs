@@ -18,7 +18,7 @@ use crate::api::{Api, answer};
 
 const LEAVING: &[Parameter] = &[Parameter::Text(
     "leaving",
-    "With `404` a node that is about to shut down answers 404 instead of 503",
+    "If set to `404`, a node that is about to shut down returns 404 instead of 503",
 )];
 
 const ABOUT_LEAVING: &str = "With `leaving=404`: the node is about to shut down";
@@ -27,45 +27,53 @@ pub(super) const ENDPOINTS: &[Endpoint] = &[
     Endpoint::new(
         Get,
         "/health/live",
-        "Tells that the process answers.",
+        "Checks that the process is responsive.",
         Probe(|_, _| Box::pin(probes::live())),
     )
-    .answers(200, "The process lives", json::<probes::Health>()),
+    .answers(200, "The process is alive", json::<probes::Health>()),
     Endpoint::new(
         Get,
         "/health/ready",
-        "Tells whether this node serves requests.",
+        "Checks whether this node can serve requests.",
         Probe(|api, http| Box::pin(probes::probe(api, http, |health| health.ready))),
     )
     .query(LEAVING)
-    .answers(200, "It does", json::<probes::Health>())
-    .answers(503, "It does not; the body says why", json::<probes::Health>())
+    .answers(200, "The node can serve requests", json::<probes::Health>())
+    .answers(
+        503,
+        "The node is not ready; the body lists the reasons",
+        json::<probes::Health>(),
+    )
     .answers(404, ABOUT_LEAVING, json::<probes::Health>()),
     Endpoint::new(
         Get,
         "/health/region",
-        "Tells whether this region should receive traffic.",
+        "Checks whether this region should receive traffic.",
         Probe(|api, http| Box::pin(probes::probe(api, http, |health| health.region_serves))),
     )
     .query(LEAVING)
-    .answers(200, "It should", json::<probes::Health>())
-    .answers(503, "It should not; the body says why", json::<probes::Health>())
+    .answers(200, "The region should receive traffic", json::<probes::Health>())
+    .answers(
+        503,
+        "The region should not receive traffic; the body lists the reasons",
+        json::<probes::Health>(),
+    )
     .answers(404, ABOUT_LEAVING, json::<probes::Health>()),
     Endpoint::new(
         Get,
         "/metrics",
-        "Reads the metrics of this node, for Prometheus.",
+        "Returns this node's Prometheus metrics.",
         Probe(|api, http| Box::pin(metrics::get(api, http.headers))),
     )
     .headers(&[Parameter::Text(
         "Accept",
-        "Where `application/openmetrics-text` is preferred to `text/plain`, the answer is that",
+        "Prefer `application/openmetrics-text` over `text/plain` to get the OpenMetrics format",
     )])
     .answers(200, "The metrics", Content::Other("text/plain")),
     Endpoint::new(
         Get,
         "/openapi.json",
-        "This document.",
+        "Returns this OpenAPI document.",
         Probe(|api, _| Box::pin(document(api))),
     )
     .answers(200, "The OpenAPI document", Content::Other("application/json")),

@@ -69,9 +69,10 @@ impl Call {
         }
         let detail = match self.session_policy() {
             Some(_) => format!(
-                "access denied: the policy of the temporary key must allow {what}, and the key that it was made with must be allowed that, too"
+                "access denied: both the session policy and the parent key of the temporary \
+                 credentials must allow {what}"
             ),
-            None => format!("access denied: neither the key nor the policy of the bucket allows {what}"),
+            None => format!("access denied: neither the access key nor the bucket policy allows {what}"),
         };
         error(S3ErrorCode::AccessDenied, detail)
     }
@@ -386,7 +387,7 @@ impl Call {
             }
             // Lists show the buckets that whoever asks may read, of which some have none.
             None if caller.grant.namespaces.as_ref().is_some_and(BTreeSet::is_empty) => {
-                return Err(self.denied(&caller, "to list buckets"));
+                return Err(self.denied(&caller, "listing buckets"));
             }
             None => access::policy_context(&self.head.headers, &self.head.extensions),
         };
@@ -505,14 +506,15 @@ async fn check_document(
     // `>`: exactly so many are taken.
     let tags = body.iter().filter(|byte| **byte == b'<').count();
     if tags > limits::S3_DOCUMENT_TAGS_MAX {
-        let detail = "the document has more elements than any that S3 knows";
+        let detail = "the XML document has too many elements";
         return Err(error(S3ErrorCode::MalformedXML, detail));
     }
     let document = std::str::from_utf8(&body).ok();
     let readable = document.and_then(rewriting::readable).unwrap_or_default();
     // `>`: exactly as much is taken. Text can get five times as long, and only what has come was counted.
     if readable.len() > limits::S3_DOCUMENT_BYTES_MAX {
-        let detail = "the document is too long when its text stands in it without CDATA: send several";
+        let detail =
+            "the XML document is too large after expanding CDATA sections: split it into several requests";
         return Err(error(S3ErrorCode::EntityTooLarge, detail));
     }
     if tags > limits::S3_THROTTLED_TAGS_MIN {

@@ -25,12 +25,13 @@ const KEY_HOLDERS: &str = "http://acs.amazonaws.com/groups/global/AuthenticatedU
 
 /// The answer to who would make a bucket public that must not be.
 pub(super) fn blocked(what: &str) -> S3Error {
-    let detail = format!("the public access block of the bucket refuses public {what}");
+    let detail = format!("the bucket's public access block does not allow public {what}");
     error(S3ErrorCode::AccessDenied, detail)
 }
 
 fn not_with_ownership() -> S3Error {
-    let detail = "a bucket cannot have an ACL with BucketOwnerEnforced: choose ObjectWriter for its ownership, or no ACL";
+    let detail = "a bucket cannot have an ACL with BucketOwnerEnforced: set object ownership to \
+         ObjectWriter, or remove the ACL";
     error(S3ErrorCode::InvalidBucketAclWithObjectOwnership, detail)
 }
 
@@ -51,14 +52,15 @@ fn grantee(settings: &Bucket, kind: &str, name: &str) -> Result<Grantee, S3Error
         ("id", id) if id == settings.owner => Some(Grantee::BucketOwner),
         ("id", id) => AccessKeyId::parse(id).map(Grantee::Key),
         ("emailAddress", _) => {
-            let detail = "keys have no email address: name the id of one";
+            let detail = "grants by email address are not supported: specify an access key ID";
             return Err(error(S3ErrorCode::UnresolvableGrantByEmailAddress, detail));
         }
         _ => None,
     };
     found.ok_or_else(|| {
         let detail = format!(
-            "nobody is {kind}={name}: name the id of a key, or one of the groups AllUsers and AuthenticatedUsers"
+            "unknown grantee {kind}={name}: specify an access key ID, or the group AllUsers or \
+             AuthenticatedUsers"
         );
         error(S3ErrorCode::InvalidArgument, detail)
     })
@@ -67,7 +69,7 @@ fn grantee(settings: &Bucket, kind: &str, name: &str) -> Result<Grantee, S3Error
 fn list(owner: Option<AccessKeyId>, mut grants: Vec<(AclRight, Grantee)>) -> Result<Acl, S3Error> {
     // `>`: exactly so many are taken.
     if grants.len() > limits::S3_GRANTS_MAX {
-        let detail = "an ACL has 100 grants at most";
+        let detail = "an ACL can have at most 100 grants";
         return Err(error(S3ErrorCode::MalformedACLError, detail));
     }
     grants.sort_by_key(|(_, grantee)| *grantee);
@@ -88,7 +90,7 @@ fn canned(owner: Option<AccessKeyId>, name: &str) -> Result<Acl, S3Error> {
         "bucket-owner-read" => vec![(AclRight::Read, Grantee::BucketOwner)],
         "bucket-owner-full-control" => vec![(AclRight::FullControl, Grantee::BucketOwner)],
         _ => {
-            let detail = format!("there is no canned ACL {name:?}");
+            let detail = format!("unknown canned ACL {name:?}");
             return Err(error(S3ErrorCode::InvalidArgument, detail));
         }
     };
@@ -132,7 +134,7 @@ fn in_document(
     document: dto::AccessControlPolicy,
 ) -> Result<Acl, S3Error> {
     let malformed = || {
-        let detail = "the ACL is not well-formed: each grant has a grantee, and a permission that S3 knows";
+        let detail = "the ACL is not well-formed: each grant must have a grantee and a valid permission";
         error(S3ErrorCode::MalformedACLError, detail)
     };
     let mut grants = Vec::new();
@@ -155,7 +157,8 @@ fn in_document(
 /// Refuses a list that the bucket does not take. One that lets nobody in changes nothing, and many clients always send it.
 fn check(settings: &Bucket, acl: &Acl) -> Result<(), S3Error> {
     if !settings.takes_acls() && *acl != Acl::default() {
-        let detail = "the bucket does not allow ACLs: use a policy, or let an admin choose ObjectWriter for its ownership";
+        let detail = "the bucket does not allow ACLs: use a bucket policy, or have an admin set object \
+             ownership to ObjectWriter";
         return Err(error(S3ErrorCode::AccessControlListNotSupported, detail));
     }
     check_block(settings, acl)
@@ -213,11 +216,11 @@ fn wanted(
         (Some(acl), None) => acl,
         (None, Some(document)) => in_document(settings, owner, document)?,
         (None, None) => {
-            let detail = "the request has no ACL, neither in its headers nor in its body";
+            let detail = "the request must specify an ACL in its headers or its body";
             return Err(error(S3ErrorCode::MissingSecurityHeader, detail));
         }
         (Some(_), Some(_)) => {
-            let detail = "the request has an ACL in its headers and another one in its body";
+            let detail = "the request cannot specify an ACL in both its headers and its body";
             return Err(error(S3ErrorCode::UnexpectedContent, detail));
         }
     };
@@ -382,7 +385,7 @@ fn known(wanted: &ObjectOwnership) -> Result<String, S3Error> {
         true => Ok(wanted.as_str().to_owned()),
         false => Err(error(
             S3ErrorCode::InvalidArgument,
-            "object ownership is BucketOwnerEnforced, BucketOwnerPreferred or ObjectWriter",
+            "object ownership must be BucketOwnerEnforced, BucketOwnerPreferred or ObjectWriter",
         )),
     }
 }
@@ -403,7 +406,7 @@ pub(super) async fn set_ownership<T: Default>(
 ) -> S3Result<S3Response<T>> {
     let bucket = call.bucket().await?;
     let [rule] = &controls.rules[..] else {
-        let detail = "ownership controls have one rule";
+        let detail = "ownership controls must have exactly one rule";
         return Err(error(S3ErrorCode::MalformedXML, detail));
     };
     let ownership = known(&rule.object_ownership)?;

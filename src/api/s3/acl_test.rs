@@ -42,7 +42,7 @@ async fn what_an_admin_lets_be_public_is_when_somebody_says_so() {
     assert_eq!(
         got.header("x-amz-acl"),
         "",
-        "who else may read it is nobody's business"
+        "the ACL must not be disclosed to readers"
     );
     refused(&stranger("/photos/b").await, 403, "AccessDenied");
     put("/photos/b?acl=", PUBLIC, "").await.expect(200);
@@ -84,7 +84,11 @@ async fn who_may_write_by_a_list_alone_has_what_he_writes() {
     ask(admin, "PUT /photos?acl=", &list, "").await.expect(200);
     ask(reader, "PUT /photos/a", &[], "").await.expect(200);
     let told = ask(admin, "GET /photos/a?acl=", &[], "").await.expect(200);
-    assert_eq!(texts(&told, "ID"), [reader.0; 2], "the owner, and the only grant");
+    assert_eq!(
+        texts(&told, "ID"),
+        [reader.0; 2],
+        "expected the owner and a single grantee"
+    );
     // Nor does he get anything else by that.
     refused(
         &ask(reader, "PUT /photos?acl=", PUBLIC, "").await,

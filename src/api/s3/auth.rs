@@ -49,7 +49,7 @@ impl S3Auth for Signatures {
             return temporary_secret(&self.0, access_key, &token).await;
         }
         if access_key.starts_with(temporary::ID_PREFIX) {
-            let detail = "a temporary key needs its session token: send that as x-amz-security-token";
+            let detail = "temporary credentials require a session token: send it in x-amz-security-token";
             return Err(errors::error(S3ErrorCode::InvalidToken, detail));
         }
         let context = self.0.api.region.context();
@@ -59,13 +59,16 @@ impl S3Auth for Signatures {
             return match access_key == STRANGER_ID {
                 true => Ok(SecretKey::from(STRANGER_SECRET)),
                 false => Err(unknown(
-                    "this node knows no keys, since it has no auth.key: sign with the access key id and the secret \"anonymous\", or not at all",
+                    "this node cannot verify access keys because it has no auth.key: use \
+                     \"anonymous\" as both the access key ID and the secret, or send the request \
+                     unsigned",
                 )),
             };
         }
         let not_here = || {
             unknown(
-                "this key is not known here, or not any more: check it, or ask an admin for another one (`atoll key create`)",
+                "the access key is unknown or no longer valid: check the key, or request another \
+                 from an admin (`atoll key create`)",
             )
         };
         let id = AccessKeyId::parse(access_key).ok_or_else(not_here)?;
@@ -92,7 +95,8 @@ async fn find<T>(
     if !context.knows_keys() {
         return Err(errors::error(
             S3ErrorCode::ServiceUnavailable,
-            "this node cannot tell whether the key counts: it is still getting what other regions have, or has got nothing from them for too long; ask another region",
+            "this node cannot verify the access key because it is still syncing from other \
+             regions, or has received nothing from them for too long: try another region",
         ));
     }
     Ok(match look() {
@@ -129,7 +133,8 @@ async fn temporary_secret(call: &Call, id: &str, token: &str) -> S3Result<Secret
             secrets.contains(&true).then_some(holder)
         };
         let holder = find(context, parent.id, look).await?.ok_or_else(|| {
-            let detail = "the key that this temporary one was made with was revoked or rotated, or is not known here yet: get another one with AssumeRole";
+            let detail = "the parent key of these temporary credentials was revoked or rotated, or has \
+                 not been replicated to this node yet: get new credentials with AssumeRole";
             errors::error(S3ErrorCode::InvalidToken, detail)
         })?;
         call.signer.lock().holder = Some((parent.id, holder));

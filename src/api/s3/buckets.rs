@@ -51,7 +51,8 @@ pub(super) fn owner(id: &str) -> Owner {
 }
 
 fn taken() -> S3Error {
-    let detail = "the requested bucket name is not available: somebody else has it; select a different one";
+    let detail =
+        "the requested bucket name is not available: it belongs to another owner; select a different name";
     error(S3ErrorCode::BucketAlreadyExists, detail)
 }
 
@@ -166,7 +167,7 @@ pub(super) async fn create(
             }
             let acl = bucket.documents.get(ACL);
             if acl.is_some() && acl != there.documents.get(ACL) {
-                let detail = "the bucket is there, and has another ACL: change that by itself";
+                let detail = "the bucket already exists with a different ACL: use PutBucketAcl to change it";
                 return Err(error(S3ErrorCode::BucketAlreadyExists, detail));
             }
             // So it is in the first region of S3, and tools rely on it.
@@ -276,7 +277,7 @@ pub(super) async fn set_versioning(
         .mfa_delete
         .is_some_and(|wanted| wanted.as_str() == "Enabled")
     {
-        return Err(not_implemented("there is no MFA delete"));
+        return Err(not_implemented("MFA delete is not supported"));
     }
     let versioning = match wanted.status.as_ref().map(|status| status.as_str()) {
         Some(BucketVersioningStatus::ENABLED) => Versioning::Enabled,

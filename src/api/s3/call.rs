@@ -104,7 +104,7 @@ impl OpenBucket {
         if expected.is_some_and(|expected| expected.as_bytes() != self.settings.owner.as_bytes()) {
             return Err(error(
                 S3ErrorCode::AccessDenied,
-                "the bucket has another owner than expected",
+                "the bucket owner does not match the expected owner",
             ));
         }
         Ok(())
@@ -148,7 +148,7 @@ impl Call {
     /// What the check of access has found out.
     pub(super) fn asked(&self) -> &Asked {
         let asked = self.asked.get();
-        asked.expect("the library checks access before it calls an operation")
+        asked.expect("s3s checks access before it calls an operation")
     }
 
     /// Returns the absolute URL of the request, without its query.
@@ -186,7 +186,12 @@ impl Call {
     /// 400 where it names none.
     pub(super) fn bucket_name(&self) -> Result<&Namespace, S3Error> {
         let named = self.asked().bucket.as_ref();
-        named.ok_or_else(|| error(S3ErrorCode::InvalidBucketName, "the request names no bucket"))
+        named.ok_or_else(|| {
+            error(
+                S3ErrorCode::InvalidBucketName,
+                "the request does not specify a bucket",
+            )
+        })
     }
 
     /// The bucket that the request names.
@@ -237,7 +242,7 @@ impl Call {
             let catching_up = region.catch_up_with_configuration(&name);
             let caught_up = timeout(self.api.settings.write_timeout, catching_up).await;
             let late =
-                |_| RegionError::unavailable("this node did not get how the bucket is configured: try again");
+                |_| RegionError::unavailable("timed out fetching the bucket's configuration: try again");
             caught_up.map_err(late).flatten().map_err(of_region)?;
             settings = look();
         }

@@ -69,7 +69,7 @@ impl Algorithm {
     /// # Errors
     /// 400 where it is not known.
     pub(super) fn chosen(name: Option<&ChecksumAlgorithm>) -> Result<Option<Self>, S3Error> {
-        let unknown = || error(S3ErrorCode::InvalidRequest, "the checksum algorithm is not known");
+        let unknown = || error(S3ErrorCode::InvalidRequest, "unknown checksum algorithm");
         let chosen = name.map(|name| Self::parse(name.as_str()).ok_or_else(unknown));
         chosen.transpose()
     }
@@ -227,8 +227,10 @@ impl Expected {
             None => {
                 let value = trailers.and_then(|trailers| trailers.get(format!("{HEADER}{name}")));
                 let missing = || {
-                    let detail =
-                        format!("the trailer {HEADER}{name} that the request announces did not come");
+                    let detail = format!(
+                        "the request declares the trailer {HEADER}{name}, but the body does \
+                             not contain it"
+                    );
                     error(S3ErrorCode::InvalidRequest, detail)
                 };
                 checked(*algorithm, value.ok_or_else(missing)?)?

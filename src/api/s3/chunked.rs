@@ -22,11 +22,12 @@ const TRAILER_BYTES_MAX: usize = 4 * 1024;
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub(super) enum ChunkError {
     #[error(
-        "the body is not framed as aws-chunked: it needs chunks with their size in hexadecimal digits on a line before them"
+        "the body is not valid aws-chunked encoding: each chunk must be preceded by a line with \
+         its size in hexadecimal"
     )]
     Malformed,
     #[error(
-        "a signed chunk of the body is larger than the limit of {max} bytes: send smaller ones",
+        "a signed chunk exceeds the limit of {max} bytes: send smaller chunks",
         max = limits::SIGNED_CHUNK_BYTES_MAX
     )]
     TooLarge,

@@ -58,7 +58,8 @@ fn chosen(
         let found = found.map(|place| &parts[place].part);
         let found = found.filter(|found| is_meant(part, found)).ok_or_else(|| {
             let detail = format!(
-                "part {number} could not be found: it may not have been uploaded, or has another entity tag or checksum"
+                "part {number} could not be found: it may not have been uploaded, or its entity \
+                 tag or checksum does not match"
             );
             error(S3ErrorCode::InvalidPart, detail)
         })?;
@@ -67,7 +68,8 @@ fn chosen(
     let (_, all_but_last) = chosen.split_last().unzip();
     let mut large = all_but_last.unwrap_or_default().iter();
     if large.any(|part| part.size < limits::UPLOAD_PART_BYTES_MIN) {
-        let detail = "your proposed upload is smaller than the minimum allowed size: all parts but the last have 5 MiB or more";
+        let detail = "your proposed upload is smaller than the minimum allowed size: every part except \
+             the last must be at least 5 MiB";
         return Err(error(S3ErrorCode::EntityTooSmall, detail));
     }
     Ok(chosen)
@@ -124,8 +126,7 @@ fn whole(
         .mpu_object_size
         .is_some_and(|expected| u64::try_from(expected) != Ok(size))
     {
-        let detail =
-            format!("the parts have {size} bytes together, and not as many as x-amz-mp-object-size says");
+        let detail = format!("the parts total {size} bytes, which does not match x-amz-mp-object-size");
         return Err(error(S3ErrorCode::InvalidRequest, detail));
     }
     let sum = checksums::stored(&begun.checksums).and_then(|(algorithm, _, of)| {
@@ -307,7 +308,7 @@ impl Ending<'_> {
 fn unless_marked(failed: S3Error) -> S3Error {
     match *failed.code() == S3ErrorCode::PreconditionFailed {
         true => of_region(RegionError::unavailable(
-            "somebody else completes the upload at the same time: try again",
+            "another request is completing this upload: try again",
         )),
         false => failed,
     }

@@ -65,7 +65,7 @@ pub(super) async fn source(call: &Call) -> Result<Source, S3Error> {
     }) = copy_source(headers)
     else {
         return Err(not_implemented(
-            "there are no access points: name the source as BUCKET/KEY",
+            "access points are not supported: specify the source as BUCKET/KEY",
         ));
     };
     let own = call.asked().caller.grant.namespace(&bucket_name);
@@ -80,7 +80,7 @@ pub(super) async fn source(call: &Call) -> Result<Source, S3Error> {
     let (key, id) = (key(&name)?, version_id(id.as_deref())?);
     let found = call.version(&bucket, &key, id.clone()).await?;
     if id.is_some() && found.as_ref().is_some_and(|found| found.version.is_delete_marker) {
-        let detail = "the source of a copy is a delete marker: name another version";
+        let detail = "the copy source is a delete marker: specify another version";
         return Err(error(S3ErrorCode::InvalidRequest, detail));
     }
     let view = reading::present(&bucket, found, id.is_some())?;

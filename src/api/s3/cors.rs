@@ -157,7 +157,7 @@ pub(super) async fn preflight(call: &Call) -> Result<Response<Body>, S3Error> {
     let rules = call.cors_rules().await;
     let rule = rules.as_ref().and_then(|rules| rule(rules, &wanted));
     let rule = rule.ok_or_else(|| {
-        let detail = "CORSResponse: this CORS request is not allowed, by the rules that the bucket has";
+        let detail = "CORSResponse: this CORS request is not allowed by the bucket's CORS rules";
         other("AccessForbidden", StatusCode::FORBIDDEN, detail)
     })?;
     let mut response = Response::new(Body::empty());

@@ -67,7 +67,7 @@ where
     T: for<'xml> Deserialize<'xml>,
 {
     T::deserialize(&mut Deserializer::new(text.as_bytes())).map_err(|wrong| {
-        tracing::error!(error = %wrong, "what is said of a bucket cannot be read");
+        tracing::error!(error = %wrong, "failed to parse a stored bucket configuration document");
         internal()
     })
 }
@@ -235,7 +235,7 @@ pub(super) async fn set_policy<T: Default>(call: &Call, policy: String) -> S3Res
     let bucket = call.bucket().await?;
     let read = Policy::of_bucket(&policy, &bucket.name);
     let read = read.map_err(|wrong| {
-        let detail = format!("the policy cannot be taken: {wrong}");
+        let detail = format!("invalid bucket policy: {wrong}");
         error(S3ErrorCode::MalformedPolicy, detail)
     })?;
     if read.is_public() && bucket.settings.has_block(bucket::BLOCK_PUBLIC_POLICY) {

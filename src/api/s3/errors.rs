@@ -59,7 +59,7 @@ pub(super) fn of_region(failed: RegionError) -> S3Error {
         }
         RegionError::QuotaUsedUp(detail) => quota_used_up(detail),
         RegionError::Internal(detail) | RegionError::Unreadable(detail) => {
-            tracing::error!(detail, "a request for objects failed");
+            tracing::error!(detail, "S3 request failed");
             internal()
         }
     }
@@ -119,7 +119,7 @@ fn quota_used_up(detail: impl Into<String>) -> S3Error {
 pub(super) fn internal() -> S3Error {
     error(
         S3ErrorCode::InternalError,
-        "this node failed to answer and its log says why; another node may be able to",
+        "internal error: see this node's log for the cause, or try another node",
     )
 }
 
@@ -132,7 +132,7 @@ pub(super) fn not_implemented(detail: impl Into<String>) -> S3Error {
 pub(super) fn response(error: S3Error) -> Response<Body> {
     let made = error.to_http_response().map(|response| response.map(Body::new));
     made.unwrap_or_else(|error| {
-        tracing::error!(%error, "an error could not be written as XML");
+        tracing::error!(%error, "failed to serialize an error as XML");
         let mut response = Response::new(Body::empty());
         *response.status_mut() = StatusCode::INTERNAL_SERVER_ERROR;
         response

@@ -50,7 +50,9 @@ fn check_head(head: &Parts) -> Result<(), S3Error> {
     let in_headers = headers.find(|name| head.headers.contains_key(*name));
     let in_query = guard::parameter(head, "X-Amz-Signature").map(|_| "X-Amz-Signature");
     in_headers.or(in_query).map_or(Ok(()), |name| {
-        let detail = format!("a form is signed by its fields, and sent without chunks: leave out {name}");
+        let detail = format!(
+            "a form must be signed in its fields and sent without aws-chunked encoding: remove {name}"
+        );
         Err(error(S3ErrorCode::InvalidRequest, detail))
     })
 }
@@ -70,7 +72,7 @@ pub(super) async fn read(call: &Call) -> S3Result<()> {
     let length = length.and_then(|length| length.parse::<usize>().ok());
     if length.is_some_and(|length| length > limits::S3_FORM_BYTES_MAX + limits::S3_FORM_FIELDS_BYTES_MAX) {
         let detail = format!(
-            "the file of a form may have at most {} bytes: use PUT",
+            "form uploads are limited to {} bytes: use PUT",
             limits::S3_FORM_BYTES_MAX
         );
         return Err(error(S3ErrorCode::EntityTooLarge, detail));
@@ -157,7 +159,7 @@ impl FormFields {
         }
         match names_bucket {
             true => Ok(()),
-            false => denied("the policy of the form must have a condition on the bucket".to_owned()),
+            false => denied("the POST policy must have a condition on the bucket".to_owned()),
         }
     }
 
@@ -191,7 +193,7 @@ impl FormFields {
             let value = HeaderValue::from_str(value).ok().filter(|_| is_valid);
             let value = value.ok_or_else(|| {
                 invalid(format!(
-                    "the field {field} has characters that a header cannot have"
+                    "the field {field} contains characters that are not allowed in a header"
                 ))
             })?;
             headers.insert(name, value);
@@ -251,19 +253,19 @@ impl<'a> Fields<'a> {
             .iter()
             .any(|name| self.value(name).is_some());
         if self.value("policy").is_some() && !is_signed {
-            let detail = "the form has a policy, and must have a signature before the file, too";
+            let detail = "a form with a policy must also have a signature before the file";
             return Err(error(S3ErrorCode::InvalidArgument, detail));
         }
         if self.value("policy").is_some_and(is_wrongly_dated) {
             // The library begins so, too: `corrections` takes all else for something that the policy does not allow.
-            let detail = "failed to parse the policy: its expiration is a time such as 2030-12-31T12:00:00Z";
+            let detail = "failed to parse the policy: expiration must be a time such as 2030-12-31T12:00:00Z";
             return Err(error(S3ErrorCode::InvalidPolicyDocument, detail));
         }
         let values = self.values.iter();
         let uses: usize = values.map(|(_, value)| value.matches(FILE_NAME).count()).sum();
         // `>`: what is exactly as large is taken.
         if self.len + uses * self.file_name.len() > limits::S3_FORM_FIELDS_BYTES_MAX {
-            let detail = "the fields before the file are too large with its name in them";
+            let detail = "the fields before the file are too large after substituting the file name";
             return Err(error(S3ErrorCode::MaxPostPreDataLengthExceededError, detail));
         }
         let values = self.values.iter();
@@ -344,7 +346,8 @@ pub(super) fn object_tags(call: &Call, in_header: Option<&str>) -> Result<Vec<(S
     let text = readable.as_deref().unwrap_or(text);
     let tagging = Tagging::deserialize(&mut Deserializer::new(text.as_bytes()));
     let tagging = tagging.map_err(|_| {
-        let detail = "the field tagging must have a document such as <Tagging><TagSet>…</TagSet></Tagging>";
+        let detail =
+            "the tagging field must contain a document such as <Tagging><TagSet>…</TagSet></Tagging>";
         error(S3ErrorCode::MalformedXML, detail)
     })?;
     tags::checked(tagging.tag_set, tags::OBJECT_TAGS_MAX)

@@ -84,7 +84,7 @@ fn signed_by_address(parts: &Parts) -> Result<String, S3Error> {
     check_header_list(&signed)?;
     for (name, _) in headers_in_query(parts) {
         if !parts.headers.contains_key(name.as_str()) {
-            let detail = format!("the address has a header that can be none: {name}");
+            let detail = format!("the presigned URL contains an invalid header: {name}");
             return Err(error(S3ErrorCode::InvalidArgument, detail));
         }
         signed.push(';');
@@ -138,7 +138,8 @@ pub(super) fn check(parts: &Parts) -> Result<(), S3Error> {
     }
     let signed = match shown {
         Some(_) if is_presigned || other.is_some() => {
-            let detail = "only one authorization is allowed: in the query, or in the header Authorization";
+            let detail = "only one authorization mechanism is allowed: use either the query string or one \
+                 Authorization header";
             return Err(error(S3ErrorCode::InvalidArgument, detail));
         }
         Some(shown) => signed_by_header(shown)?,
@@ -222,7 +223,8 @@ fn check_unsigned(parts: &Parts) -> Result<(), S3Error> {
     let query = parts.uri.query().unwrap_or_default();
     let mut names = query.split('&').filter_map(|pair| pair.split('=').next());
     if names.any(|name| decoded(name).starts_with("response-")) {
-        let detail = "headers of the answer cannot be chosen without a signature: sign the request, or leave out response-…";
+        let detail = "response headers cannot be overridden without a signature: sign the request, or \
+             remove the response-* parameters";
         return Err(error(S3ErrorCode::InvalidRequest, detail));
     }
     Ok(())
@@ -267,7 +269,7 @@ fn check_expiry(parts: &Parts) -> Result<(), S3Error> {
     if seconds.is_some_and(|seconds: u32| seconds <= PRESIGNED_SECONDS_MAX) {
         return Ok(());
     }
-    let detail = "X-Amz-Expires must be a number of seconds, and no more than a week: 604800";
+    let detail = "X-Amz-Expires must be a number of seconds, at most 604800 (one week)";
     Err(error(S3ErrorCode::AuthorizationQueryParametersError, detail))
 }
 
@@ -331,7 +333,7 @@ fn check_storage_class(class: Option<&str>) -> Result<(), S3Error> {
     match class {
         None | Some(StorageClass::STANDARD | StorageClass::REDUCED_REDUNDANCY) => Ok(()),
         Some(other) => Err(not_implemented(format!(
-            "there is no storage class {other}: use STANDARD"
+            "storage class {other} is not supported: use STANDARD"
         ))),
     }
 }
@@ -381,7 +383,11 @@ mod tests {
             let headers = [("authorization", shown.as_str()), header];
             assert_eq!(refused("/b/k", &headers), expected, "{signed}");
         }
-        assert_eq!(refused("/b/k", &[copy]), "", "a stranger signs nothing");
+        assert_eq!(
+            refused("/b/k", &[copy]),
+            "",
+            "anonymous requests need no signed headers"
+        );
     }
 
     #[test]

@@ -81,7 +81,7 @@ pub(super) fn join_repeated(headers: &mut HeaderMap) {
     for name in repeated {
         let values = headers.get_all(&name).iter().map(HeaderValue::as_bytes);
         let joined = values.collect::<Vec<_>>().join(&b',');
-        let joined = HeaderValue::from_bytes(&joined).expect("a comma can be in a header");
+        let joined = HeaderValue::from_bytes(&joined).expect("commas are valid in header values");
         headers.insert(name, joined);
     }
 }
@@ -135,7 +135,7 @@ pub(super) fn kept_metadata(metadata: Option<Metadata>) -> Result<Vec<(String, S
     metadata.sort();
     // Forms can call them anything.
     if let Some((name, _)) = metadata.iter().find(|(name, _)| !is_header(name)) {
-        let detail = format!("metadata are headers, and none can be called x-amz-meta-{name}");
+        let detail = format!("invalid metadata name: x-amz-meta-{name} is not a valid header name");
         return Err(error(S3ErrorCode::InvalidArgument, detail));
     }
     let bytes: usize = metadata

@@ -63,7 +63,7 @@ fn check(rule: &LifecycleRule) -> Result<(), S3Error> {
     }
     if rule.filter.is_none() && rule.prefix.is_none() {
         return Err(malformed(
-            "a rule must have a Filter; an empty one is for all objects",
+            "a rule must have a Filter; use an empty Filter to match all objects",
         ));
     }
     if let Some(filter) = &rule.filter
@@ -71,7 +71,9 @@ fn check(rule: &LifecycleRule) -> Result<(), S3Error> {
         && (filter.object_size_greater_than.is_some() || filter.object_size_less_than.is_some())
     {
         // One of two would count, and the rule could end more than it says.
-        return Err(malformed("a Filter with And must have sizes nowhere else"));
+        return Err(malformed(
+            "a Filter with And must specify object sizes inside And",
+        ));
     }
     let when = rule.expiration.as_ref().map(|expiration| {
         let marker = expiration.expired_object_delete_marker;
@@ -82,7 +84,7 @@ fn check(rule: &LifecycleRule) -> Result<(), S3Error> {
         ]
     });
     if when.is_some_and(|when| when.iter().filter(|is_said| **is_said).count() != 1) {
-        let detail = "an Expiration must have one of Days, Date and ExpiredObjectDeleteMarker";
+        let detail = "an Expiration must have exactly one of Days, Date and ExpiredObjectDeleteMarker";
         return Err(malformed(detail));
     }
     let actions = [
@@ -115,7 +117,7 @@ pub(super) fn read(rule: LifecycleRule) -> Result<Rule, S3Error> {
     }
     if rule.transitions.is_some() || rule.noncurrent_version_transitions.is_some() {
         return Err(not_implemented(
-            "there is one storage class: leave out transitions",
+            "storage class transitions are not supported: remove them from the rule",
         ));
     }
     let filter = rule.filter.unwrap_or_default();
@@ -123,7 +125,7 @@ pub(super) fn read(rule: LifecycleRule) -> Result<Rule, S3Error> {
     let tags = filter.tag.into_iter().chain(and.tags.unwrap_or_default());
     let size = |bytes: Option<i64>| {
         let bytes = bytes.map(u64::try_from).transpose();
-        bytes.map_err(|_| invalid("the sizes of a filter must not be negative"))
+        bytes.map_err(|_| invalid("object sizes in a filter must not be negative"))
     };
     let expiration = rule.expiration.unwrap_or_default();
     let old_versions = rule.noncurrent_version_expiration.as_ref().map(old_versions);
@@ -137,7 +139,7 @@ pub(super) fn read(rule: LifecycleRule) -> Result<Rule, S3Error> {
     let mut prefixes = prefixes.filter(|prefix| !prefix.is_empty());
     let prefix = prefixes.next().unwrap_or_default();
     if prefixes.next().is_some() {
-        return Err(malformed("a rule must have one prefix"));
+        return Err(malformed("a rule can have at most one prefix"));
     }
     let rule = Rule {
         id,

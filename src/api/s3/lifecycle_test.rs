@@ -91,7 +91,7 @@ fn a_rule_is_read_as_it_is_meant() {
 
     let disabled = document(&[expires]).replace("Enabled", "Disabled");
     assert_eq!(rules(&disabled), Some(Vec::new()));
-    assert_eq!(rules("of a newer version"), None);
+    assert_eq!(rules("unknown future format"), None);
 }
 
 #[test]
@@ -164,7 +164,7 @@ fn a_rule_is_refused_that_would_not_do_what_it_says() {
     assert_eq!(
         refused(&without_filter),
         "MalformedXML",
-        "it would empty the bucket"
+        "a rule without a filter would empty the bucket"
     );
     let long = format!("<ID>{}", "a".repeat(256));
     assert_eq!(refused(&simple.replace("<ID>0", &long)), "InvalidArgument");

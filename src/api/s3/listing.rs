@@ -114,7 +114,7 @@ pub(super) async fn read(call: &Call, bucket: &OpenBucket, page: Page<'_>) -> Re
     };
     let query = ObjectQuery::Listing(listing);
     if !query.is_bounded() {
-        let detail = "prefix, delimiter and marker can be as long as a key: 1024 bytes";
+        let detail = "prefix, delimiter and marker must each be at most 1024 bytes";
         return Err(error(S3ErrorCode::InvalidArgument, detail));
     }
     match call.query(bucket, query).await? {

@@ -133,7 +133,7 @@ pub(super) async fn answer(api: Arc<Api>, request: Request) -> Result<Response<B
     let answered = responding.instrument(span.clone()).await;
     let response = answered.unwrap_or_else(|panic| {
         let panic = dispatch::panic_text(&*panic);
-        span.in_scope(|| tracing::error!(panic, "a request over S3 has panicked"));
+        span.in_scope(|| tracing::error!(panic, "an S3 request handler panicked"));
         errors::response(errors::internal())
     });
     let (mut response, code) = correct_and_count(&call, response).await;
@@ -240,7 +240,7 @@ async fn serve(call: &Arc<Call>) -> Response<Body> {
             None => response.map(Body::new),
         },
         Err(_) => {
-            tracing::error!("an answer over S3 could not be written as XML");
+            tracing::error!("failed to serialize an S3 response as XML");
             errors::response(errors::internal())
         }
     }
@@ -248,7 +248,7 @@ async fn serve(call: &Arc<Call>) -> Response<Body> {
 
 /// What all answers have.
 async fn finish(call: &Call, response: &mut Response<Body>) {
-    let id = HeaderValue::from_str(&call.id).expect("it has hexadecimal digits");
+    let id = HeaderValue::from_str(&call.id).expect("request IDs are hexadecimal");
     let is_unread = call.body.discard(&call.head.headers).await;
     // The library knows no part of an object in an answer to HEAD.
     let is_part = response.headers().contains_key(header::CONTENT_RANGE);

@@ -122,7 +122,7 @@ fn checksum_of(input: &CreateMultipartUploadInput) -> Result<(Algorithm, &'stati
         Some(COMPOSITE) if can_be_composite => COMPOSITE,
         None | Some(FULL_OBJECT) if can_be_whole => FULL_OBJECT,
         _ => {
-            let detail = "the checksum type does not fit the checksum algorithm";
+            let detail = "the checksum type is not supported with this checksum algorithm";
             return Err(error(S3ErrorCode::InvalidRequest, detail));
         }
     };

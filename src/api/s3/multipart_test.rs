@@ -76,14 +76,18 @@ async fn an_upload_is_completed_once_and_the_answer_can_be_asked_for_again() {
     let again = client.send(&target, &[], list).await.expect(200);
     assert_eq!(texts(&again, "ETag"), [etag.as_str()]);
     let ids = [&done, &again].map(|answer| answer.header("x-amz-version-id"));
-    assert_eq!(ids, [""; 2], "no versions are kept any more");
+    assert_eq!(ids, [""; 2], "versioning is suspended");
 
     let wants_sums = [("x-amz-checksum-mode", "ENABLED")];
     let head = client.send("HEAD /photos/k", &wants_sums, "").await.expect(200);
     let size = limits::UPLOAD_PART_BYTES_MIN + 3;
     assert_eq!(head.header("content-length"), size.to_string());
     assert_eq!(head.header("content-type"), "a/b");
-    assert_eq!(head.header("x-amz-upload-id"), "", "clients have no use for it");
+    assert_eq!(
+        head.header("x-amz-upload-id"),
+        "",
+        "the upload ID is internal metadata"
+    );
     let sum = head.header("x-amz-checksum-crc64nvme");
     assert_eq!(texts(&done, "ChecksumCRC64NVME"), [sum]);
     let part = client.call("GET /photos/k?partNumber=2").await.expect(206);

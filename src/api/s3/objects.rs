@@ -73,7 +73,7 @@ pub(super) async fn store<T>(
     let stored = storing.await.map_err(|failed| match failed {
         StoreFailure::TooLarge => error(
             S3ErrorCode::EntityTooLarge,
-            "your proposed upload exceeds the maximum allowed size of 5 GiB: send it in parts",
+            "your proposed upload exceeds the maximum allowed size of 5 GiB: use a multipart upload",
         ),
         StoreFailure::Region(failed) => of_region(failed),
         StoreFailure::Body(_) => call
@@ -95,7 +95,7 @@ pub(super) async fn store<T>(
 pub(super) fn not_as_signed(headers: &HeaderMap) -> S3Error {
     let hash = headers.get("x-amz-content-sha256").map(HeaderValue::as_bytes);
     if hash.is_some_and(|hash| hash.starts_with(b"STREAMING-")) {
-        let detail = "a chunk of the body is not what was signed";
+        let detail = "a chunk of the body does not match its signature";
         return error(S3ErrorCode::SignatureDoesNotMatch, detail);
     }
     payload_hash_mismatch()
@@ -358,7 +358,7 @@ pub(super) async fn delete_many(
     let wanted = input.delete;
     // `>`: exactly so many are allowed.
     if wanted.objects.is_empty() || wanted.objects.len() > limits::OBJECT_LISTING_MAX {
-        let detail = "the request names from 1 to 1000 objects";
+        let detail = "the request must list between 1 and 1000 objects";
         return Err(error(S3ErrorCode::MalformedXML, detail));
     }
     let is_quiet = wanted.quiet == Some(true);

@@ -217,7 +217,7 @@ async fn a_deleted_object_is_hidden_and_its_versions_stay() {
     assert_eq!(
         id(&client.put("PUT /photos/k", "old").await),
         "",
-        "it has none yet"
+        "objects in an unversioned bucket have no version ID"
     );
     client.set_versioning("Enabled").await;
     let new = id(&client.put("PUT /photos/k", "new").await);

@@ -217,7 +217,7 @@ impl S3 for Operations {
     ) -> Told<dto::GetBucketWebsiteOutput> {
         Err(error(
             S3ErrorCode::NoSuchWebsiteConfiguration,
-            "the bucket is no website",
+            "the bucket has no website configuration",
         ))
     }
 
@@ -227,7 +227,7 @@ impl S3 for Operations {
     ) -> Told<dto::GetBucketReplicationOutput> {
         Err(error(
             S3ErrorCode::ReplicationConfigurationNotFoundError,
-            "all regions have all buckets, without a configuration",
+            "the bucket has no replication configuration: all buckets are replicated to all regions",
         ))
     }
 
@@ -237,7 +237,7 @@ impl S3 for Operations {
     ) -> Told<dto::GetObjectLockConfigurationOutput> {
         Err(error(
             S3ErrorCode::ObjectLockConfigurationNotFoundError,
-            "objects cannot be locked",
+            "object lock is not supported",
         ))
     }
 

@@ -128,14 +128,15 @@ impl S3Route for AssumeRole {
 /// The key that a request asks for.
 fn wanted(call: &Call, parent: Option<Parent>, body: &[u8]) -> S3Result<TemporaryKey> {
     if call.temporary.get().is_some() {
-        let detail = "a temporary key makes no other one, which could last longer or do more: sign with the key that it was made with";
+        let detail = "temporary credentials cannot call AssumeRole, which could extend their lifetime or \
+             permissions: sign with the parent access key";
         return Err(error(S3ErrorCode::AccessDenied, detail));
     }
     let mut parameters = parameters(call.head.uri.query().unwrap_or_default(), body)?;
     if parameters.remove("Action").as_deref() != Some("AssumeRole") {
         return Err(refused(
             "InvalidAction",
-            "of STS there is only AssumeRole: send Action=AssumeRole",
+            "the only supported STS action is AssumeRole: send Action=AssumeRole",
         ));
     }
     let (least, most) = (
@@ -165,7 +166,8 @@ fn wanted(call: &Call, parent: Option<Parent>, body: &[u8]) -> S3Result<Temporar
     parameters.retain(|name, value| !value.is_empty() && !IGNORED.contains(&name.as_str()));
     if let Some(name) = parameters.keys().next() {
         return Err(invalid(format!(
-            "there is no parameter {name:?} here: leave it out, and say in Policy what the key may do"
+            "the parameter {name:?} is not supported: remove it, and use Policy to restrict the \
+             credentials"
         )));
     }
     let now = call.api.region.context().clock.now();
@@ -189,7 +191,7 @@ fn parameters(query: &str, body: &[u8]) -> S3Result<BTreeMap<String, String>> {
         let (name, value) = (guard::decoded(name), guard::decoded(value));
         if parameters.insert(name.to_string(), value.into_owned()).is_some() {
             return Err(invalid(format!(
-                "the parameter {name:?} is there twice: send it once"
+                "the parameter {name:?} appears twice: send it once"
             )));
         }
     }
@@ -201,8 +203,12 @@ fn policy(text: &str) -> S3Result<Policy> {
     if text.len() > limits::TEMPORARY_KEY_POLICY_BYTES_MAX {
         return Err(policy_too_large());
     }
-    Policy::of_key(text)
-        .map_err(|wrong| refused("MalformedPolicyDocument", format!("correct the policy: {wrong}")))
+    Policy::of_key(text).map_err(|wrong| {
+        refused(
+            "MalformedPolicyDocument",
+            format!("invalid session policy: {wrong}"),
+        )
+    })
 }
 
 /// Logs the request. Any reader can request credentials, so the lines are rate-limited unless
@@ -250,12 +256,14 @@ fn invalid(detail: String) -> S3Error {
 fn policy_too_large() -> S3Error {
     let most = limits::TEMPORARY_KEY_POLICY_BYTES_MAX;
     let detail = format!(
-        "the policy may have {most} bytes, since it goes with each request: leave out spaces, or use wildcards"
+        "the session policy is limited to {most} bytes because it is sent with every request: \
+         remove whitespace or use wildcards"
     );
     refused("PackedPolicyTooLarge", detail)
 }
 
 fn not_signed() -> S3Error {
-    let detail = "of STS there is only AssumeRole, which takes a key: sign it in the header Authorization, for the service sts, with the hash of its body";
+    let detail = "AssumeRole, the only supported STS action, requires an access key: sign the request in \
+         the Authorization header for the service sts, including the hash of the body";
     error(S3ErrorCode::AccessDenied, detail)
 }

@@ -33,7 +33,7 @@ pub(super) fn checked(tags: TagSet, most: usize) -> Result<Vec<(String, String)>
     let mut tags: Vec<(String, String)> = tags.collect();
     tags.sort();
     if tags.len() > most {
-        let detail = format!("there can be no more than {most} tags");
+        let detail = format!("at most {most} tags are allowed");
         return Err(error(S3ErrorCode::InvalidTag, detail));
     }
     for (place, (name, value)) in tags.iter().enumerate() {

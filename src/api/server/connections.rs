@@ -176,8 +176,8 @@ impl Table {
             tracing::warn!(
                 connections = self.usage(None).0,
                 address = network.map(tracing::field::display),
-                "there are as many HTTP connections as may be (max_connections, \
-                 max_connections_per_address, ulimit -n): the client that holds the most gets 503"
+                "HTTP connection limit reached (max_connections, max_connections_per_address, \
+                 ulimit -n): the client with the most connections gets 503"
             );
         }
     }

@@ -140,7 +140,7 @@ async fn serve<A, F>(
             Err(error) => {
                 // Once, and not for each attempt.
                 if !has_failed {
-                    tracing::error!(%error, "no HTTP connection can be accepted: raise the limit of open files (ulimit -n)");
+                    tracing::error!(%error, "cannot accept HTTP connections: raise the open file limit (ulimit -n)");
                 }
                 has_failed = true;
                 tokio::time::sleep(Duration::from_millis(limits::ACCEPT_PAUSE_MS)).await;
@@ -199,7 +199,7 @@ async fn connection<A, F>(
     };
     match begun {
         Ok(begun) => serve_requests(begun, peer, &place, answer).await,
-        Err(error) => tracing::debug!(%address, %error, "a TLS handshake has failed"),
+        Err(error) => tracing::debug!(%address, %error, "TLS handshake failed"),
     }
 }
 
@@ -333,7 +333,7 @@ where
         .serve_connection(socket, service);
     let http = pin!(http);
     if let Err(error) = while_it_moves(http, place).await {
-        tracing::debug!(address = %peer.client.address, %error, "an HTTP connection has failed");
+        tracing::debug!(address = %peer.client.address, %error, "HTTP connection failed");
     }
 }
 
@@ -361,16 +361,19 @@ async fn while_it_moves(
 }
 
 fn misdirected() -> Problem {
-    Problem::invalid("this port speaks HTTPS alone: begin the address with https://; nothing was done")
+    Problem::invalid("this port accepts only HTTPS: use an https:// URL; nothing was changed")
 }
 
 fn cut_off() -> Problem {
     Problem::invalid(
-        "the target of the request has a '#', which would end it, or nobody can tell, since it was sent before the last answer: write a '#' in a name as '%23', and send one request after the other; nothing was done",
+        "the request target contains a '#', which would truncate it, or could not be checked \
+         because the request was pipelined: encode '#' as '%23', and wait for each response \
+         before sending the next request; nothing was changed",
     )
 }
 
 fn full() -> Problem {
-    let detail = "this node has as many connections as it may, of all clients or of this address: nothing was done; try again in a second, or use connections more than once";
+    let detail = "this node has reached its total or per-address connection limit: nothing was changed; \
+         retry in a second, or reuse connections";
     Problem::new(Code::Overloaded, detail).with_header(header::RETRY_AFTER, HeaderValue::from_static("1"))
 }

@@ -307,7 +307,7 @@ mod tests {
         assert!(!over_after(&progress, 500, |progress| progress.note_written(per_second)));
         assert!(over_after(&progress, 500, |progress| progress.note_written(per_second - 1)));
         progress.note_flushed();
-        assert!(progress.is_answering(), "more of the answer may come");
+        assert!(progress.is_answering(), "the response body is not finished yet");
         drop(body);
         progress.note_flushed();
         assert!(!progress.is_answering());

@@ -104,16 +104,17 @@ fn explained(refusal: &[u8]) -> Bytes {
     let head = String::from_utf8_lossy(refusal);
     let problem = match head.split(' ').nth(1) {
         Some("400") => Problem::invalid(
-            "this is no HTTP/1.1 request: check method, target and headers; a target has only ASCII, all else is percent-encoded",
+            "malformed HTTP/1.1 request: check the method, target and headers; non-ASCII \
+             characters in the target must be percent-encoded",
         ),
         Some("414") => Problem::new(
             Code::UriTooLong,
-            "the target of the request is longer than any key or cursor can make it",
+            "the request target is longer than any valid key or cursor requires",
         ),
         Some("431") => Problem::new(
             Code::HeadersTooLarge,
             format!(
-                "the request has more than 100 headers, or more than {} KiB of them",
+                "the request has more than 100 headers, or its headers exceed {} KiB",
                 limits::HEAD_BYTES_MAX / 1024
             ),
         ),

@@ -100,15 +100,12 @@ async fn what_somebody_changes_removes_moves_or_cuts_off_is_found() {
     type Change<'a> = (&'a dyn Fn(&str) -> String, &'a str);
     let changes: [Change<'_>; 6] = [
         (&|text| text.replace("bob", "bib"), "line 2 was changed"),
-        (&|text| in_order(text, &[0, 2, 3]), "line 2 is not where it was"),
-        (
-            &|text| in_order(text, &[0, 2, 1, 3]),
-            "line 2 is not where it was",
-        ),
-        (&|text| in_order(text, &[1, 2, 3]), "begins with line 2"),
+        (&|text| in_order(text, &[0, 2, 3]), "line 2 is out of place"),
+        (&|text| in_order(text, &[0, 2, 1, 3]), "line 2 is out of place"),
+        (&|text| in_order(text, &[1, 2, 3]), "starts with line 2"),
         (
             &|text| in_order(text, &[0, 1]),
-            "ends with line 2, and other nodes know line 4",
+            "ends with line 2, but other nodes have recorded line 4",
         ),
         (
             &|text| text.replace("{\"sequence\":3", "{sequence:3"),
@@ -145,7 +142,7 @@ async fn a_log_of_several_files_is_whole_and_old_ones_go_when_the_log_has_said_s
     let kept = fs::read(&first).unwrap();
     fs::remove_file(&first).unwrap();
     let report = fixture.verify(&[]);
-    assert!(report.findings[0].contains("begins with line 2"), "{report:?}");
+    assert!(report.findings[0].contains("starts with line 2"), "{report:?}");
     fs::write(&first, kept).unwrap();
 
     // What begins the second file must be older than a year: at noon it is as old as that.
@@ -166,7 +163,7 @@ async fn a_line_that_a_crash_has_torn_is_cut_off_and_the_log_goes_on() {
     let path = &fixture.files()[0];
     let torn = fs::read_to_string(path).unwrap() + "{\"sequence\":2,";
     fs::write(path, torn).unwrap();
-    assert!(fixture.verify(&[]).notes[0].contains("not whole"));
+    assert!(fixture.verify(&[]).notes[0].contains("is incomplete"));
 
     let second = fixture.open(true);
     second.requested(NOON, &call("key.revoke", "2")).await.unwrap();
@@ -183,7 +180,7 @@ async fn a_line_that_a_crash_has_torn_is_cut_off_and_the_log_goes_on() {
 async fn a_change_that_cannot_be_logged_is_an_error_until_it_can() {
     let fixture = Fixture::new(u64::MAX);
     let folder = fixture.folder.path().join(FOLDER);
-    fs::write(&folder, "in its place").unwrap();
+    fs::write(&folder, "not a directory").unwrap();
     let log = fixture.open(true);
     let refused = log.requested(NOON, &call("node.remove", "us-east-2")).await;
     assert!(matches!(refused, Err(AuditError::Write { .. })), "{refused:?}");
@@ -262,7 +259,7 @@ async fn a_log_that_was_put_back_lacks_what_other_nodes_know() {
     assert_eq!(
         log.lacks(&head.replace("eve", "eva")).unwrap(),
         None,
-        "nobody has written it"
+        "a forged head is ignored"
     );
     log.note_lost(NOON, 2).await;
     log.head().await.unwrap();

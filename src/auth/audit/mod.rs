@@ -49,13 +49,13 @@ pub type HasRoom = Box<dyn Fn() -> bool + Send>;
 pub enum AuditError {
     #[error("cannot write the audit log in {path}", path = .folder.display())]
     Write { folder: PathBuf, source: Arc<io::Error> },
-    #[error("the audit log is closed, since this node is stopping")]
+    #[error("the audit log is closed because this node is stopping")]
     Closed,
-    #[error("the disk with the audit log has not answered for {} s", WAIT_MAX.as_secs())]
+    #[error("the audit log disk has not responded for {} s", WAIT_MAX.as_secs())]
     Late,
     #[error("cannot read the audit log in {path}", path = .folder.display())]
     Read { folder: PathBuf, source: Arc<io::Error> },
-    #[error("there is no audit log in {path}: name the data folder of a node with --data", path = .folder.display())]
+    #[error("there is no audit log in {path}: pass a node's data directory with --data", path = .folder.display())]
     Missing { folder: PathBuf },
 }
 
@@ -177,7 +177,7 @@ impl AuditLog {
         };
         timeout(WAIT_MAX, writing).await.unwrap_or_else(|_| {
             self.shared.failures.fetch_add(1, Ordering::Relaxed);
-            tracing::error!(node = %self.shared.node, folder = %self.shared.folder.display(), "the disk does not write the audit log: until it does, admins change nothing here");
+            tracing::error!(node = %self.shared.node, folder = %self.shared.folder.display(), "audit log write timed out: this node rejects admin changes until the disk recovers");
             Err(AuditError::Late)
         })
     }

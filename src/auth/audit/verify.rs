@@ -111,7 +111,7 @@ impl<'a> Check<'a> {
     /// Looks at the next line. An error says what is wrong with it, or with the one before.
     fn take(&mut self, bytes: &[u8]) -> Result<(), String> {
         let Some(bytes) = bytes.strip_suffix(b"\n") else {
-            let note = "the last line is not whole: its node is writing it, or has crashed";
+            let note = "the last line is incomplete: the node is still writing it, or has crashed";
             self.report.notes.push(note.to_owned());
             return Ok(());
         };
@@ -119,13 +119,14 @@ impl<'a> Check<'a> {
         let text = std::str::from_utf8(bytes).ok();
         let read = text.and_then(|text| Some((text, serde_json::from_str::<Line>(text).ok()?)));
         let (text, line) = read.ok_or_else(|| match due {
-            Some(due) => format!("line {due} was changed: it cannot be read"),
-            None => "the first line was changed: it cannot be read".to_owned(),
+            Some(due) => format!("line {due} was changed: it cannot be parsed"),
+            None => "the first line was changed: it cannot be parsed".to_owned(),
         })?;
         let sequence = line.sequence;
         if let Some(due) = due.filter(|due| *due != sequence) {
             return Err(format!(
-                "line {due} is not where it was: line {sequence} stands there, so lines were removed or put into another order"
+                "line {due} is out of place: found line {sequence} instead, so lines were \
+                 removed or reordered"
             ));
         }
         self.check_proof(sequence, text)?;
@@ -133,7 +134,7 @@ impl<'a> Check<'a> {
             && hash(before) != line.previous
         {
             return Err(format!(
-                "line {last} was changed: it is not the one after which line {sequence} was written"
+                "line {last} was changed: it does not match the hash recorded in line {sequence}"
             ));
         }
         if self
@@ -142,7 +143,8 @@ impl<'a> Check<'a> {
             .is_some_and(|known| *known != text)
         {
             return Err(format!(
-                "line {sequence} was changed, or the log was written anew: other nodes know another one"
+                "line {sequence} was changed, or the log was rewritten: it differs from the head \
+                 stored on other nodes"
             ));
         }
         self.note(line);
@@ -157,11 +159,11 @@ impl<'a> Check<'a> {
         };
         match is_proven(auth_key, text) {
             Some(true) => self.has_proof = true,
-            Some(false) => return Err(format!("line {sequence} was changed: its proof is not right")),
+            Some(false) => return Err(format!("line {sequence} was changed: its proof is invalid")),
             None if self.has_proof => {
                 return Err(format!(
-                    "line {sequence} has no proof that can be checked, and those before it have: it was changed, or its node has another \
-                     auth.key now"
+                    "line {sequence} has no verifiable proof, unlike earlier lines: it was \
+                     changed, or the node now has a different auth.key"
                 ));
             }
             None => self.unproven += 1,
@@ -182,13 +184,15 @@ impl<'a> Check<'a> {
         match line.call.action.as_str() {
             "audit.expired" if is_of_log => self.expired = resource.parse().unwrap_or_default(),
             "audit.lost" if is_of_log => report.findings.push(format!(
-                "the log had lost lines, up to line {resource} at least, when line {sequence} was written: other nodes knew that one"
+                "the log had lost lines, at least up to line {resource}, when line {sequence} \
+                 was written: the head stored on other nodes was missing"
             )),
             "audit.dropped" if is_of_log => report.notes.push(format!(
-                "{resource} lines were left out before line {sequence}, since there were too many or the disk was full"
+                "{resource} lines were dropped before line {sequence} due to overload or a full disk"
             )),
             "audit.cut" if is_of_log => report.notes.push(format!(
-                "a crash has left {resource} bytes of a line before line {sequence}, which were cut off"
+                "a crash left a partial line of {resource} bytes before line {sequence}, which \
+                 was truncated"
             )),
             _ => {}
         }
@@ -205,20 +209,21 @@ impl<'a> Check<'a> {
         let findings = &mut self.report.findings;
         if let Some(((_, known), _)) = self.heads.range((node, last + 1)..=(node, u64::MAX)).next_back() {
             findings.push(format!(
-                "the log ends with line {last}, and other nodes know line {known} of it: the end was cut off"
+                "the log ends with line {last}, but other nodes have recorded line {known}: the \
+                 log was truncated"
             ));
         }
         if self.first > self.expired + 1 {
             findings.push(format!(
-                "the log begins with line {}, and does not say that the lines before it were deleted when they were old enough",
+                "the log starts with line {}, but has no record that the earlier lines expired",
                 self.first
             ));
         }
         if self.unproven > 0 {
             let (first, last) = (self.first, self.first + self.unproven - 1);
             self.report.notes.push(format!(
-                "lines {first} to {last} have no proof that this auth.key can check: its node had another one then or none, or somebody has \
-                 written them"
+                "lines {first} to {last} cannot be verified with this auth.key: the node had a \
+                 different key or no key at the time, or the lines were forged"
             ));
         }
         self.report

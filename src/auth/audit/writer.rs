@@ -108,7 +108,7 @@ impl Writer {
         self.shared.failures.fetch_add(1, Ordering::Relaxed);
         let folder = self.shared.folder.clone();
         if !self.is_failing {
-            tracing::error!(node = %self.shared.node, folder = %folder.display(), error = %source, "the audit log cannot be written: until it can, admins change nothing here");
+            tracing::error!(node = %self.shared.node, folder = %folder.display(), error = %source, "cannot write the audit log: this node rejects admin changes until the log is writable");
         }
         self.is_failing = true;
         AuditError::Write {
@@ -153,11 +153,11 @@ impl Writer {
         }
         for path in expired {
             if let Err(error) = std::fs::remove_file(&path) {
-                tracing::warn!(path = %path.display(), %error, "an old file of the audit log cannot be removed");
+                tracing::warn!(path = %path.display(), %error, "cannot remove an expired audit log file");
             }
         }
         if let Err(error) = log.rotate(self.file_bytes_max) {
-            tracing::warn!(node = %self.shared.node, %error, "the audit log cannot begin another file, and goes on with this one");
+            tracing::warn!(node = %self.shared.node, %error, "cannot rotate the audit log; continuing with the current file");
         }
         self.log = Some(log);
         Ok(())
@@ -194,7 +194,7 @@ impl Writer {
         let oldest = WallTime::from_micros(now.as_micros().saturating_sub(keep_micros));
         let expired = expired_files(&self.shared.folder, &wall_time_text(oldest));
         let expired = expired.unwrap_or_else(|error| {
-            tracing::warn!(node = %self.shared.node, %error, "old files of the audit log cannot be looked for");
+            tracing::warn!(node = %self.shared.node, %error, "cannot list expired audit log files");
             Vec::new()
         });
         if let Some((last, _)) = expired.last() {

@@ -298,7 +298,7 @@ impl KnowsRegions for (Option<String>, RegionDigest) {
 impl Client {
     /// Asks a probe: whether it passes, and what it says.
     pub(crate) async fn health(&self, probe: Probe) -> Result<(bool, Said<Health>), ClientError> {
-        let what = || format!("ask whether the node is {}", probe.name());
+        let what = || format!("check whether the node is {}", probe.name());
         let path = RequestPath::new("/health").segment(probe.name())?;
         let answer = self.exchange(Request::new(Method::GET, path), &what).await?;
         Ok((answer.status.is_success(), self.parse_said(&answer.body, &what)?))
@@ -345,13 +345,13 @@ impl Client {
     /// How far the node is with reading all its rows again.
     pub(crate) async fn scrub(&self) -> Result<Said<NodeScrub>, ClientError> {
         let path = RequestPath::new("/v1/cluster/scrub");
-        self.ask(Method::GET, path, "get the state of the scrub").await
+        self.ask(Method::GET, path, "get the scrub progress").await
     }
 
     /// Begins it at once; `trusted` is the region whose rows are right where regions differ.
     pub(crate) async fn begin_scrub(&self, trusted: Option<&str>) -> Result<Said<NodeScrub>, ClientError> {
         let path = RequestPath::new("/v1/cluster/scrub").query_optional("trust", trusted);
-        self.ask(Method::POST, path, "get the state of the scrub").await
+        self.ask(Method::POST, path, "start a scrub").await
     }
 
     /// The digest of the node's region, or of another one; with the region that answered when it is named.
@@ -413,7 +413,8 @@ impl Client {
             .query("role", role)
             .query_optional("tenant", tenant.as_ref().map(Tenant::as_str))
             .query_optional("namespaces", namespaces.as_deref());
-        self.give_policy(limit.apply(path), policy, "make a key").await
+        self.give_policy(limit.apply(path), policy, "create an access key")
+            .await
     }
 
     /// Changes what a key may do of what its role allows.
@@ -464,8 +465,7 @@ impl Client {
             .segment("rotate")?
             .query("overlap_seconds", &overlap_seconds.to_string());
         let request = Request::new(Method::POST, path);
-        self.change_access_key(request, "give the key another secret")
-            .await
+        self.change_access_key(request, "rotate the key").await
     }
 
     pub(crate) async fn revoke_access_key(&self, id: &str) -> Result<Said<ChangedKey>, ClientError> {
@@ -479,7 +479,7 @@ impl Client {
     /// The last lines of the audit logs of all nodes.
     pub(crate) async fn audit_heads(&self) -> Result<Vec<String>, ClientError> {
         let path = RequestPath::new("/v1/cluster/audit");
-        let (_, told): Said<AuditHeads> = self.ask(Method::GET, path, "ask how the audit logs end").await?;
+        let (_, told): Said<AuditHeads> = self.ask(Method::GET, path, "get the audit log heads").await?;
         Ok(told.heads)
     }
 

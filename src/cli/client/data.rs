@@ -187,7 +187,7 @@ impl Client {
     /// Where the node serves S3; none if it does not.
     pub(crate) async fn s3_url(&self) -> Result<Option<String>, ClientError> {
         // Every key may ask this.
-        Ok(self.list_namespaces("ask where the node serves S3").await?.s3)
+        Ok(self.list_namespaces("get the node's S3 endpoint").await?.s3)
     }
 
     async fn list_namespaces(&self, what: &str) -> Result<Namespaces, ClientError> {

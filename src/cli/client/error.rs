@@ -26,7 +26,7 @@ pub(crate) enum ClientError {
         reason: String,
     },
     /// No answer in time: whether the node acted is unknown.
-    #[error("cannot {what}: no answer from {endpoint} within {:.1} s", timeout.as_secs_f64())]
+    #[error("cannot {what}: no response from {endpoint} within {:.1} s", timeout.as_secs_f64())]
     TimedOut {
         what: String,
         endpoint: String,
@@ -39,7 +39,7 @@ pub(crate) enum ClientError {
         retry_after: Option<Duration>,
     },
     /// The answer is not what the HTTP contract promises.
-    #[error("cannot {what}: {endpoint} answered what this client does not understand: {detail}")]
+    #[error("cannot {what}: unexpected response from {endpoint}: {detail}")]
     Contract {
         what: String,
         endpoint: String,
@@ -63,10 +63,9 @@ impl ClientError {
                 "is it an Atoll node of a compatible version? check --endpoint and `atoll --version`"
                     .to_owned(),
             ),
-            Self::Lost { .. } => Some(
-                "if it was a write, whether it was applied is unknown; read it back before repeating"
-                    .to_owned(),
-            ),
+            Self::Lost { .. } => {
+                Some("if this was a write, its outcome is unknown; read it back before retrying".to_owned())
+            }
             Self::Unreachable { .. } | Self::Untrusted { .. } | Self::Path(_) | Self::Setup(_) => None,
         }
     }
@@ -113,7 +112,7 @@ impl ClientError {
             Self::Unreachable { reason, .. } | Self::Untrusted { reason, .. } | Self::Lost { reason, .. } => {
                 reason.clone()
             }
-            Self::TimedOut { timeout, .. } => format!("no answer within {:.1} s", timeout.as_secs_f64()),
+            Self::TimedOut { timeout, .. } => format!("no response within {:.1} s", timeout.as_secs_f64()),
             Self::Refused { problem, .. } => problem.to_string(),
             Self::Contract { detail, .. } => detail.clone(),
             Self::Path(_) | Self::Setup(_) => self.to_string(),

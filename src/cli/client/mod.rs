@@ -71,8 +71,8 @@ impl Request {
     }
 
     fn json(method: Method, path: RequestPath, body: &impl Serialize) -> Self {
-        let body =
-            serde_json::to_vec(body).expect("requests are plain structs with text keys, which JSON can hold");
+        let body = serde_json::to_vec(body)
+            .expect("requests are plain structs with string keys and always serialize");
         let mut request = Self::new(method, path);
         request.headers.insert(
             hyper::header::CONTENT_TYPE,
@@ -145,7 +145,7 @@ impl Client {
     pub(crate) async fn probe(&self) -> Result<(), ClientError> {
         let request = Request::new(Method::GET, RequestPath::new("/health/live"));
         match self
-            .send(request, &|| "ask whether the node lives".to_owned())
+            .send(request, &|| "check whether the node is live".to_owned())
             .await
         {
             Ok(_) => Ok(()),
@@ -239,7 +239,7 @@ impl Client {
             let frame = frame.map_err(|error| self.transport_error(&error, what))?;
             let chunk = frame.into_data().unwrap_or_default();
             if read.len() + chunk.len() > limits::ANSWER_BYTES_MAX {
-                let detail = format!("an answer of more than {} bytes", limits::ANSWER_BYTES_MAX);
+                let detail = format!("the body is larger than {} bytes", limits::ANSWER_BYTES_MAX);
                 return Err(self.contract_error(detail, what));
             }
             if let Some(passed) = passed {
@@ -277,7 +277,7 @@ impl Client {
             }
             Some(ConnectError::UnknownAuthority) => ClientError::Untrusted {
                 endpoint,
-                reason: format!("{reason}; name the certificate of that with --ca FILE or ATOLL_CA"),
+                reason: format!("{reason}; specify the CA certificate with --ca FILE or ATOLL_CA"),
             },
         }
     }

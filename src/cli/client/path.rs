@@ -22,7 +22,7 @@ const RESERVED_IN_KEYS: &AsciiSet = &RESERVED.remove(b'/');
 /// Every URL parser resolves `.` and `..`, encoded or not, before the request is sent: a delete of member `..` would
 /// become a delete of the whole set. So they are refused here.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("{0:?} cannot be part of a URL path: `.` and `..` mean directories there; choose another name")]
+#[error("{0:?} cannot be part of a URL path: `.` and `..` are treated as directories; choose another name")]
 pub(crate) struct DotSegment(String);
 
 /// The path and query of a request, encoded.
@@ -136,7 +136,11 @@ mod tests {
     #[test]
     fn dot_segments_are_refused_since_urls_resolve_them() {
         let resolved = reqwest::Url::parse("http://127.0.0.1:1/v1/sets/key/%2e%2E").unwrap();
-        assert_eq!(resolved.path(), "/v1/sets/", "the reason for the rule");
+        assert_eq!(
+            resolved.path(),
+            "/v1/sets/",
+            "URL parsers resolve encoded dot segments"
+        );
         for segment in [".", ".."] {
             assert!(RequestPath::new("/v1").segment(segment).is_err());
         }

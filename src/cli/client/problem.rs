@@ -98,13 +98,14 @@ impl Problem {
         let hint = match self.code.as_str() {
             "unavailable" => "see `atoll status`",
             "timeout" if self.committed == Committed::Yes => {
-                "the write is durable in the region that was asked and will reach the others; do not count it as lost"
+                "the write is durable in the region that received it and will replicate to the \
+                 others; it is not lost"
             }
-            "timeout" => "give it more time with --timeout-ms, and see `atoll status`",
+            "timeout" => "increase --timeout-ms, and see `atoll status`",
             "" if self.status == 404 => {
-                "this may not be an Atoll node, or one of another version: check --endpoint"
+                "this may not be an Atoll node, or it may run a different version: check --endpoint"
             }
-            "" => "the answer did not come from an Atoll node; is there a proxy between? check --endpoint",
+            "" => "the response did not come from an Atoll node; check --endpoint and any proxy in between",
             _ => return None,
         };
         Some(hint.to_owned())
@@ -134,7 +135,7 @@ fn foreign(body: &[u8]) -> String {
     if start.is_empty() {
         String::new()
     } else {
-        format!("answer: {}", text::escape(&start))
+        format!("response: {}", text::escape(&start))
     }
 }
 
@@ -192,7 +193,7 @@ mod tests {
         assert!(!problem.is_not_found());
         assert_eq!(
             problem.to_string(),
-            "answer: <html>\\u{1b}[31mnginx</html> (HTTP 404)"
+            "response: <html>\\u{1b}[31mnginx</html> (HTTP 404)"
         );
         assert!(problem.hint().unwrap().contains("--endpoint"));
         assert_eq!(Problem::parse(500, b"").to_string(), "(HTTP 500)");

@@ -25,17 +25,14 @@ const ROOT_DIGITS_SHOWN: usize = 12;
 
 /// Arguments of `digest`.
 #[derive(Debug, Args)]
-#[command(after_help = "\
-Examples:
-  atoll digest                     the regions of ./regions.toml
+#[command(after_help = "Examples:
+  atoll digest                     compare the regions in ./regions.toml
   atoll digest --wait 10           give replication up to 10 seconds to catch up
-  atoll digest --endpoint http://127.0.0.1:8101    that node, which asks the other regions
+  atoll digest --endpoint http://127.0.0.1:8101    query all regions through one node
 
-Regions that no node was named of are asked through one that was, and are unreachable if their link to it is down or paused.
+Regions without an endpoint are queried through one of the given nodes, and are reported as unreachable if their link to that node is down or paused.
 
-The exit code is 0 if all regions answered and are equal, else 1: what was not compared is not called equal. While \
-clients write, regions differ by what is on its way; a partition that differs although both regions have applied the \
-same changes has really diverged, and is named so.")]
+Exits with 0 only if all regions responded and are equal, and with 1 otherwise. While clients are writing, regions differ by the changes in flight. A partition is reported as diverged only if it differs between regions that have applied the same changes.")]
 pub(crate) struct DigestArgs {
     #[command(flatten)]
     survey: SurveyArgs,
@@ -114,27 +111,29 @@ fn describe(survey: &Survey, comparison: &Comparison) -> Vec<String> {
         Verdict::Equal => "equal".to_owned(),
         Verdict::Different => "NOT equal".to_owned(),
         Verdict::Unknown if survey.digests.len() > 1 => {
-            "unknown: equal as far as regions answered".to_owned()
+            "unknown: the regions that responded are equal".to_owned()
         }
         Verdict::Unknown if survey.missing.is_empty() => {
-            "unknown: a cluster of one region has nothing to be compared with".to_owned()
+            "unknown: a single-region cluster has nothing to compare".to_owned()
         }
-        Verdict::Unknown => "unknown: too few regions answered".to_owned(),
+        Verdict::Unknown => "unknown: too few regions responded".to_owned(),
     });
     if !comparison.catching_up.is_empty() {
         lines.push(format!(
-            "partitions that differ, changes on their way: {}",
+            "partitions that differ, changes in flight: {}",
             text::ranges(&comparison.catching_up)
         ));
     }
     if !comparison.diverged.is_empty() {
         lines.push(format!(
-            "partitions that DIVERGED, same changes applied but other data: {}",
+            "partitions that DIVERGED, same changes applied but different data: {}",
             text::ranges(&comparison.diverged)
         ));
     }
     if comparison.partition_counts_differ {
-        lines.push("the regions have different partition counts: they are not of one cluster".to_owned());
+        lines.push(
+            "the regions have different partition counts: they belong to different clusters".to_owned(),
+        );
     }
     lines
 }
@@ -167,7 +166,7 @@ mod tests {
                 let digest = json!({ "root": root, "partitions": ["00", root], "vector": [{}, { "us": 1 }] });
                 serde_json::from_value(digest).unwrap()
             };
-            let refused = || ClientError::Setup("no hands".to_owned());
+            let refused = || ClientError::Setup("simulated failure".to_owned());
             Answered {
                 endpoint: Endpoint {
                     region: Some((*region).to_owned()),
@@ -191,10 +190,10 @@ mod tests {
         assert_eq!(json["equal"], true);
         let (lines, json) = say(&[equal.as_slice(), &[("ap", None)]].concat());
         assert!(lines[2].starts_with("ap       unreachable: "), "{lines:?}");
-        assert_eq!(lines[3], "unknown: equal as far as regions answered");
+        assert_eq!(lines[3], "unknown: the regions that responded are equal");
         assert_eq!(json["equal"], Value::Null);
         let (lines, _) = say(&[equal.as_slice(), &[("ap", Some("bb"))]].concat());
         assert_eq!(lines[3], "NOT equal");
-        assert!(lines[4].ends_with("other data: 1"), "{lines:?}");
+        assert!(lines[4].ends_with("different data: 1"), "{lines:?}");
     }
 }

@@ -51,7 +51,7 @@ impl DamageArgs {
         permissions::check_owner(&self.data)?;
         let no_folder = || {
             format!(
-                "{} is no data folder: name that of a stopped node",
+                "{} is not a data directory: specify the data directory of a stopped node",
                 self.data.display()
             )
         };
@@ -71,7 +71,7 @@ impl DamageArgs {
     fn flip(&self, store: &dyn Store, partition: PartitionId, key: &Key) -> Result<WriteSet, Box<dyn Error>> {
         let missing = || {
             format!(
-                "this node has no value of {}/{}: name a register that it has",
+                "this node has no value for {}/{}: specify a register stored on this node",
                 self.namespace,
                 key.as_str()
             )

@@ -23,7 +23,7 @@ pub(crate) struct Job {
     /// What to write.
     pub(crate) record: Record,
     /// Its share of the memory, given back when the job is dropped.
-    #[expect(dead_code, reason = "held only for its drop")]
+    #[expect(dead_code, reason = "releases the permit on drop")]
     pub(crate) memory: OwnedSemaphorePermit,
 }
 

@@ -138,7 +138,7 @@ impl<R: AsyncBufRead + Unpin> Feeder<'_, R> {
                 Err(error) => {
                     self.shared
                         .progress
-                        .error(&format!("cannot read the input further: {error}"));
+                        .error(&format!("cannot read the rest of the input: {error}"));
                     let _ = self.shared.stop.set(StopReason::InputFailed);
                     return;
                 }
@@ -163,7 +163,7 @@ impl<R: AsyncBufRead + Unpin> Feeder<'_, R> {
         let mut hasher = DefaultHasher::new();
         record.key.hash(&mut hasher);
         let queue = hasher.finish() % self.queues.len() as u64;
-        let queue = &self.queues[usize::try_from(queue).expect("an index of a vector fits its length")];
+        let queue = &self.queues[usize::try_from(queue).expect("a queue index fits in usize")];
         tokio::select! {
             biased;
             _ = self.shared.stop.wait() => self.shared.tally.lock().counts.unconfirmed += 1,

@@ -238,6 +238,6 @@ async fn records_go_to_the_node_that_leads_their_partition_once_it_is_known() {
     // By then each connection has asked, for each partition at most once.
     assert!(
         first <= 4 * u64::from(plan().connections),
-        "{first} were to be passed on"
+        "{first} requests needed forwarding"
     );
 }

@@ -33,19 +33,14 @@ const READ_BYTES: usize = 256 * 1024;
 
 /// Arguments of `load`.
 #[derive(Debug, Args)]
-#[command(after_help = "\
-Examples:
+#[command(after_help = "Examples:
   dpkg-query -W -f='${Package}\\t${Version}\\n' | atoll load - --namespace packages
   atoll load users.ndjson --namespace users --connections 128
   atoll load - --namespace users --json < users.ndjson
 
-Tab-separated: everything up to the first tab is the key, everything behind it up to the line end the value, byte for \
-byte. NDJSON: {\"key\": \"a/b\", \"value\": \"text\"} writes the text, any other JSON value is written as it stands. CSV: \
-two columns, key and value, as spreadsheets export them, with or without these words above them. Lines end with \\n or \\r\\n; \
-a value that itself ends with \\r needs NDJSON. Blank lines are skipped. The last line of a key is what stays.
+Tab-separated: the text before the first tab is the key, and the rest of the line is the value, byte for byte. NDJSON: {\"key\": \"a/b\", \"value\": \"text\"} stores the text; any other JSON value is stored verbatim. CSV: two columns as exported by spreadsheets, with an optional key,value header row. Lines end with \\n or \\r\\n; use NDJSON for values that end with \\r. Blank lines are skipped. If a key appears more than once, its last line wins.
 
-Bad lines and refused records are reported with their line number and counted, and the rest is loaded; the exit code is \
-then 1. What fails for a while (429, 503, lost connections) is repeated. Loading the same file again is harmless.")]
+Malformed lines and rejected records are counted and reported with their line numbers. The remaining records are still loaded, and the exit code is 1. Transient failures (429, 503, lost connections) are retried. It is safe to load the same file again.")]
 pub(crate) struct LoadArgs {
     /// The file; `-` reads stdin
     file: PathBuf,
@@ -132,7 +127,7 @@ async fn open(path: &PathBuf) -> Result<(Box<dyn AsyncBufRead + Unpin>, Option<u
     let metadata = file.metadata().await.map_err(failed)?;
     if metadata.is_dir() {
         return Err(CliError::Usage(format!(
-            "{} is a folder: name a file, or - for stdin",
+            "{} is a directory: specify a file, or - for stdin",
             path.display()
         )));
     }

@@ -34,7 +34,7 @@ struct Leaders {
 impl Nodes {
     /// One node, or several of which nothing is known.
     pub(crate) fn new(clients: Vec<Client>) -> Self {
-        assert!(!clients.is_empty(), "a load goes to one node at least");
+        assert!(!clients.is_empty(), "a load needs at least one node");
         Self {
             clients,
             leaders: None,

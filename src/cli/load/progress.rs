@@ -97,7 +97,7 @@ fn bar(input_size_bytes: Option<u64>) -> ProgressBar {
         None => (ProgressBar::new_spinner(), "{spinner} {elapsed}  {msg}"),
     };
     bar.set_draw_target(ProgressDrawTarget::stderr());
-    bar.set_style(ProgressStyle::with_template(template).expect("the templates are constants that parse"));
+    bar.set_style(ProgressStyle::with_template(template).expect("the constant templates are valid"));
     bar
 }
 

@@ -94,24 +94,25 @@ pub(crate) struct Record {
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum RecordError {
     #[error(
-        "no tab: expected key<TAB>value; a table of a spreadsheet needs --format csv, JSON one object in each line (`jq -c '.[]'`)"
+        "no tab: expected key<TAB>value; use --format csv for spreadsheets, or one JSON object \
+         per line (`jq -c '.[]'`)"
     )]
     NoTab,
     #[error("the key is not UTF-8")]
     KeyNotUtf8,
     #[error(transparent)]
     Key(#[from] NameError),
-    #[error("the key {0:?} cannot be part of a URL path: `.` and `..` mean directories there")]
+    #[error("the key {0:?} cannot be part of a URL path, where `.` and `..` refer to directories")]
     DotKey(String),
     #[error("not an object {{\"key\": \"…\", \"value\": …}}: {0}")]
     Json(serde_json::Error),
     #[error("the value has {0} bytes: at most {max} are allowed", max = limits::VALUE_BYTES_MAX)]
     ValueTooLarge(usize),
-    #[error("expected two columns, key and value; there are {0}")]
+    #[error("expected two columns, key and value; found {0}")]
     Columns(usize),
-    #[error("a quote is opened and never closed")]
+    #[error("a quoted field is never closed")]
     QuoteNotClosed,
-    #[error("the line is longer than any record can be")]
+    #[error("the line exceeds the maximum record length")]
     LineTooLong,
 }
 
@@ -186,7 +187,7 @@ mod tests {
     fn parse(line: &[u8], format: Format) -> Result<(String, Vec<u8>, &'static str), String> {
         RecordReader::new(Some(format))
             .read(Some(line.to_vec()))
-            .expect("it is a whole record")
+            .expect("the line is a complete record")
             .map(|record| {
                 (
                     record.key.as_str().to_owned(),
@@ -311,11 +312,11 @@ mod tests {
         assert_eq!(
             errors("a,1\nb,2,3\nc\nd,4"),
             [
-                "expected two columns, key and value; there are 3",
-                "expected two columns, key and value; there are 1"
+                "expected two columns, key and value; found 3",
+                "expected two columns, key and value; found 1"
             ]
         );
-        assert_eq!(errors("a,\"1\nb,2\n"), ["a quote is opened and never closed"]);
+        assert_eq!(errors("a,\"1\nb,2\n"), ["a quoted field is never closed"]);
         // One that stands in the middle of a field opens nothing.
         assert_eq!(table("a,5\" pipe\nb,2").len(), 2);
     }

@@ -69,7 +69,7 @@ impl Tally {
         Self {
             counts: Counts::default(),
             input_bytes: 0,
-            latencies: latencies.expect("the bounds are constants that satisfy the histogram"),
+            latencies: latencies.expect("the constant histogram bounds are valid"),
         }
     }
 
@@ -123,11 +123,7 @@ impl Summary {
         }
         for (name, number, meaning) in [
             ("retries", counts.retries, "repeated attempts"),
-            (
-                "failed",
-                counts.failed,
-                "refused by the node, or given up after all retries",
-            ),
+            ("failed", counts.failed, "rejected by the node, or out of retries"),
             ("malformed", counts.malformed, "not a record"),
             (
                 "stopped",
@@ -143,9 +139,9 @@ impl Summary {
             StopReason::Interrupted => "interrupted: the rest of the input was not read",
             StopReason::TooManyErrors => "too many errors: the rest of the input was not read",
             StopReason::NodeUnreachable => {
-                "the node cannot be reached any more: the rest of the input was not read"
+                "the node is no longer reachable: the rest of the input was not read"
             }
-            StopReason::InputFailed => "the input could not be read to its end",
+            StopReason::InputFailed => "the input could not be read completely",
         });
         lines.extend(stopped.map(str::to_owned));
         lines

@@ -36,14 +36,13 @@ const STRAGGLERS_WAIT: Duration = Duration::from_secs(5);
 
 /// Arguments of `atoll dev`.
 #[derive(Debug, Args)]
-#[command(after_help = "\
-Example:
-  atoll dev                  start or go on
+#[command(after_help = "Examples:
+  atoll dev                  start, keeping any existing data
   atoll dev --fresh          start empty
-  atoll dev --nodes 3        with three nodes in each region
-  atoll dev --wan            with the distances of regions.toml between the regions
+  atoll dev --nodes 3        run three nodes in each region
+  atoll dev --wan            simulate the inter-region latencies in regions.toml
 
-Ctrl-C stops in order, a second one at once.")]
+Ctrl-C shuts down gracefully. A second Ctrl-C exits immediately.")]
 pub(crate) struct DevArgs {
     /// The cluster's configuration
     #[arg(long, value_name = "FILE", default_value = "regions.toml")]
@@ -95,10 +94,11 @@ fn parse_offset(text: &str) -> Result<(RegionId, i64), String> {
 #[derive(Debug, thiserror::Error)]
 enum DevError {
     #[error(
-        "{path} was not made by `atoll dev`, so --fresh does not remove it: choose another folder with --data, or remove it yourself"
+        "{path} was not created by `atoll dev`, so --fresh does not remove it: choose another \
+         directory with --data, or remove it yourself"
     )]
     NotOurs { path: PathBuf },
-    #[error("cannot prepare the folder {path}")]
+    #[error("cannot prepare the directory {path}")]
     Folder { path: PathBuf, source: std::io::Error },
     #[error("node {node} of region {region} did not start")]
     Start {
@@ -148,7 +148,7 @@ impl DevArgs {
         // Whoever has closed the output may still want the regions.
         let _ = tell(&welcome);
         signals.end_of_foreground().await;
-        note("stopping: requests under way are finished first (Ctrl-C again stops at once)");
+        note("stopping: waiting for in-flight requests (press Ctrl-C again to exit immediately)");
         signals.or_at_once(stop_all(nodes)).await;
         traces.finish().await;
         Ok(())
@@ -275,7 +275,7 @@ fn prepare_folder(path: &Path, fresh: bool) -> Result<(), DevError> {
     std::fs::create_dir_all(path).map_err(failed)?;
     std::fs::write(
         marker,
-        "Made by `atoll dev`; `atoll dev --fresh` removes this folder.\n",
+        "Created by `atoll dev`; `atoll dev --fresh` removes this directory.\n",
     )
     .map_err(failed)
 }
@@ -316,25 +316,25 @@ fn welcome(nodes: &[Node], config: &ClusterConfig, data: &Path) -> String {
     if let (Some(near), Some(far)) = (config.s3_url(&first.id()), config.s3_url(&last.id())) {
         text.push_str(&s3_text(&near, &far));
     }
-    text.push_str("\nStop with Ctrl-C; start again and the data is still there.\n");
+    text.push_str("\nStop with Ctrl-C. The data persists across restarts.\n");
     text
 }
 
 fn s3_text(near: &str, far: &str) -> String {
     format!(
-        "\nObjects by S3, whose clients want a key also where nobody is asked for one:\n\n\
-         \x20 export AWS_ACCESS_KEY_ID={STRANGER_ID} AWS_SECRET_ACCESS_KEY={STRANGER_SECRET} AWS_DEFAULT_REGION=us-east-1\n\
-         \x20 aws --endpoint-url {near} s3 mb s3://photos\n\
-         \x20 aws --endpoint-url {near} s3 cp regions.toml s3://photos/\n\
-         \x20 aws --endpoint-url {far} s3 ls s3://photos\n\
-         \x20 python3 -c 'import boto3; print(boto3.client(\"s3\", endpoint_url=\"{far}\").list_buckets()[\"Buckets\"])'\n\
-         \x20 atoll object list photos\n"
+        "\nStore objects over S3 (clients require credentials even for anonymous \
+         access):\n\n\x20 export AWS_ACCESS_KEY_ID={STRANGER_ID} \
+         AWS_SECRET_ACCESS_KEY={STRANGER_SECRET} AWS_DEFAULT_REGION=us-east-1\n\x20 aws \
+         --endpoint-url {near} s3 mb s3://photos\n\x20 aws --endpoint-url {near} s3 cp \
+         regions.toml s3://photos/\n\x20 aws --endpoint-url {far} s3 ls s3://photos\n\x20 python3 \
+         -c 'import boto3; print(boto3.client(\"s3\", \
+         endpoint_url=\"{far}\").list_buckets()[\"Buckets\"])'\n\x20 atoll object list photos\n"
     )
 }
 
 fn relay_text(relay: &Relay) -> String {
     format!(
-        "\nBetween the regions is a relay:\n\n{}\n\n{}\n",
+        "\nTraffic between regions passes through a relay:\n\n{}\n\n{}\n",
         wan::table_with_addresses(&relay.links()),
         wan::how_to_change(relay)
     )

@@ -19,15 +19,14 @@ use crate::ports::error_chain;
 
 /// Arguments of `atoll serve`.
 #[derive(Debug, Args)]
-#[command(after_help = "\
-Example:
+#[command(after_help = "Example:
   atoll certs init --cluster my-cluster --dir certs
   atoll certs issue --region us-east --node us-east-1 --dir certs
   atoll serve --config regions.toml --region us-east --node us-east-1 --data /var/lib/atoll --certs certs
 
-Ctrl-C or SIGTERM stops in order, a second one at once. Acknowledged writes are safe in both cases.
-SIGHUP reads regions.toml, the certificates and auth.key again, as `atoll config reload` does.
-After SIGTERM probes answer 503 for a while ([http] drain_ms) before requests are refused, so that balancers send them elsewhere.")]
+Ctrl-C or SIGTERM shuts down gracefully, and a second signal exits immediately. Acknowledged writes are safe in both cases.
+SIGHUP reloads regions.toml, the certificates and auth.key, like `atoll config reload`.
+After SIGTERM, probes return 503 for [http] drain_ms before requests are rejected, so that load balancers can route traffic elsewhere.")]
 pub(crate) struct ServeArgs {
     /// The cluster's configuration
     #[arg(long, value_name = "FILE", default_value = "regions.toml")]
@@ -139,7 +138,7 @@ impl ServeArgs {
                 config = next;
             }
         };
-        tracing::info!(node = %node.id(), "stopping: requests under way are finished first");
+        tracing::info!(node = %node.id(), "stopping: waiting for in-flight requests");
         let stopping = async {
             if signal == Asked::Terminate {
                 node.drain().await;
@@ -168,14 +167,14 @@ async fn go_over(
     next: &ClusterConfig,
 ) -> Result<bool, StartError> {
     let id = node.id();
-    tracing::info!(node = %id, "regions.toml or the certificates have changed; requests wait until this node goes by them");
+    tracing::info!(node = %id, "regions.toml or the certificates have changed; requests are paused during the reload");
     let Err(error) = node.reload(next).await else {
-        tracing::info!(node = %id, "serving by the new regions.toml and certificates");
+        tracing::info!(node = %id, "reloaded regions.toml and the certificates");
         file.record(Ok(()));
         return Ok(true);
     };
     let why = error_chain(&error);
-    tracing::error!(node = %id, error = why, "this node cannot go by the new regions.toml or certificates; it goes back to the regions.toml before");
+    tracing::error!(node = %id, error = why, "cannot apply the new regions.toml or certificates; rolling back to the previous regions.toml");
     node.reload(before).await?;
     file.record(Err(why));
     Ok(false)

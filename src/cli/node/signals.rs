@@ -66,7 +66,7 @@ impl Signals {
         tokio::select! {
             () = stopping => {}
             () = self.end() => {
-                note("stopping at once; what was acknowledged is safe");
+                note("exiting immediately; acknowledged writes are safe");
                 std::process::exit(130);
             }
         }

@@ -47,7 +47,7 @@ fn parse_percent(text: &str) -> Result<u64, String> {
     #[expect(
         clippy::cast_possible_truncation,
         clippy::cast_sign_loss,
-        reason = "it was checked to be from 0 to a million"
+        reason = "the value is between 0 and one million"
     )]
     Ok((percent * 10_000.0).round() as u64)
 }

@@ -16,16 +16,14 @@ use crate::storage::permissions;
 
 /// Arguments of `atoll verify`.
 #[derive(Debug, Args)]
-#[command(after_help = "\
-Reads everything: rows must decode, digests must equal a full scan, the listing index must match the rows, the logs
-must have no holes, the chunks of objects must be whole. Exit code 0 when all agrees, 1 when not. The node must be
-stopped.
+#[command(
+    after_help = "Reads all data and checks that rows decode, digests match a full scan, the listing index matches the rows, logs have no gaps, and object chunks are intact. Exits with 0 if all checks pass and 1 otherwise. The node must be stopped.
 
-Chunks may be left that it has still to fetch from other nodes, or to remove. They are shown, and are wrong only with
---strict.
+Chunks that the node has yet to fetch or remove are reported, but count as errors only with --strict.
 
 Example:
-  atoll verify --data .atoll/us-east-1")]
+  atoll verify --data .atoll/us-east-1"
+)]
 pub(crate) struct VerifyArgs {
     /// The data folder
     #[arg(long, value_name = "DIR")]
@@ -91,7 +89,7 @@ fn show(report: &VerifyReport, is_strict: bool, as_json: bool) -> ExitCode {
 fn describe(report: &VerifyReport, is_strict: bool) -> String {
     let (identity, chunks) = (&report.identity, &report.chunks);
     let mut text = format!(
-        "node {} of region {}, incarnation {}\n{} rows of {} records, {} log entries, {} chunks of objects\n",
+        "node {} of region {}, incarnation {}\n{} rows of {} records, {} log entries, {} object chunks\n",
         identity.node,
         identity.region,
         identity.incarnation.0,
@@ -103,19 +101,19 @@ fn describe(report: &VerifyReport, is_strict: bool) -> String {
     if chunks.without_owner > 0 {
         let count = chunks.without_owner;
         text.push_str(&format!(
-            "{count} of the chunks have no owner; they go after the grace time\n"
+            "{count} of the chunks have no owner and will be removed after the grace period\n"
         ));
     }
     for finding in &report.findings {
-        text.push_str(&format!("WRONG: {finding}\n"));
+        text.push_str(&format!("ERROR: {finding}\n"));
     }
     for (found, what, is_wrong) in [
-        (&chunks.damaged, "damaged chunks", true),
+        (&chunks.damaged, "corrupt chunks", true),
         (&chunks.missing, "chunks still to be fetched", is_strict),
         (&chunks.unused, "unused chunks still to be removed", is_strict),
     ] {
         if found.count > 0 {
-            let mark = if is_wrong { "WRONG: " } else { "" };
+            let mark = if is_wrong { "ERROR: " } else { "" };
             text.push_str(&format!("{mark}{what}: {}, such as\n", found.count));
         }
         for example in &found.examples {
@@ -123,9 +121,9 @@ fn describe(report: &VerifyReport, is_strict: bool) -> String {
         }
     }
     text.push_str(if report.is_fine(is_strict) {
-        "everything agrees"
+        "verification passed"
     } else {
-        "NOT everything agrees"
+        "verification FAILED"
     });
     text
 }
@@ -164,17 +162,17 @@ mod tests {
         let fetched = "chunks still to be fetched: 12, such as\n  object photos/a needs b\n";
         let text = describe(&report, false);
         assert!(
-            text.ends_with(&format!("objects\n{fetched}everything agrees")),
+            text.ends_with(&format!("objects\n{fetched}verification passed")),
             "{text}"
         );
         let text = describe(&report, true);
-        let wrong = format!("objects\nWRONG: {fetched}NOT everything agrees");
+        let wrong = format!("objects\nERROR: {fetched}verification FAILED");
         assert!(text.ends_with(&wrong), "{text}");
         report.chunks.missing = ChunkExamples::default();
         report.chunks.unused = some("c");
         assert!(report.is_fine(false) && !report.is_fine(true));
         report.chunks.unused = ChunkExamples::default();
-        report.chunks.damaged = some("chunk d is damaged");
+        report.chunks.damaged = some("chunk d is corrupt");
         assert!(!report.is_fine(false));
     }
 }

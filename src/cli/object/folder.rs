@@ -19,7 +19,10 @@ pub(super) fn files_in(folder: &Path, below: &ObjectName) -> Result<Vec<LocalFil
             let entry = entry.map_err(failed)?;
             let (path, name) = (entry.path(), entry.file_name());
             let name = name.to_str().ok_or_else(|| {
-                CliError::Input(format!("{} has no name that a key could have", path.display()))
+                CliError::Input(format!(
+                    "{} cannot be used as a key: the file name is not valid UTF-8",
+                    path.display()
+                ))
             })?;
             let key = format!("{prefix}{name}");
             if entry.file_type().map_err(failed)?.is_dir() {

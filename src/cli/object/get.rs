@@ -21,13 +21,12 @@ use crate::cli::text;
 
 /// Arguments of `object get`.
 #[derive(Debug, Args)]
-#[command(after_help = "\
-Examples:
+#[command(after_help = "Examples:
   atoll object get photos/2026/cat.jpg
   atoll object get --recursive photos/2026 holiday
   atoll object get backups/shop.sql - | psql shop
 
-Run it again after it broke off: it goes on with what is missing.")]
+To resume an interrupted download, run the command again.")]
 pub(crate) struct GetArgs {
     /// BUCKET/KEY
     from: ObjectName,
@@ -71,7 +70,7 @@ pub(super) async fn run(args: GetArgs, s3: &S3Client, context: &mut Context) -> 
     };
     let wrong = || {
         CliError::Usage(format!(
-            "{from} has no name that a file could have: name the file"
+            "cannot derive a file name from {from}: specify the destination file"
         ))
     };
     let path = path.ok_or_else(wrong)?;
@@ -102,7 +101,9 @@ async fn get_all(
             // Other tools make an empty object where they would have a folder.
             if object.size > 0 || !from.key.ends_with('/') {
                 let shown = text::escape(&from.key);
-                note(&format!("{shown} has no place in a folder, and is left out"));
+                note(&format!(
+                    "skipping {shown}: the key does not map to a safe file path"
+                ));
             }
             return Ok(Moved::unchanged(from, object.size));
         };
@@ -133,7 +134,7 @@ impl Transfer<'_> {
             // A device would be replaced.
             let path = path.display();
             return Err(CliError::Usage(format!(
-                "{path} is no file: write to stdout, which is -"
+                "{path} is not a regular file: use - to write to stdout"
             )));
         }
         let failed = |source| CliError::Io {
@@ -199,7 +200,7 @@ impl Transfer<'_> {
         let told = checksum::told(&head.headers);
         if all.bytes() != head.size || told.is_some_and(|(_, told)| told != all.text()) {
             return Err(CliError::Input(format!(
-                "what has come of {from} is not what the object has, by its checksum: try again"
+                "the downloaded data of {from} does not match its checksum: try again"
             )));
         }
         Ok(())

@@ -51,12 +51,13 @@ impl S3Args {
                 let told = connection.client()?.s3_url().await?;
                 let told = told.ok_or_else(|| {
                     CliError::Usage(format!(
-                        "{node} does not serve S3: give it an address with s3 = \"HOST:PORT\" in regions.toml, or name one with --s3-endpoint"
+                        "{node} does not serve S3: set s3 = \"HOST:PORT\" for it in \
+                         regions.toml, or pass --s3-endpoint"
                     ))
                 })?;
                 let parsed = told.parse::<BaseUrl>();
                 parsed.map_err(|error| {
-                    CliError::Input(format!("{node} names its address for S3 wrongly: {error}"))
+                    CliError::Input(format!("{node} advertises an invalid S3 address: {error}"))
                 })?
             }
         };
@@ -65,7 +66,8 @@ impl S3Args {
             .as_ref()
             .is_some_and(|key| AccessKeyId::parse(key.parts().0).is_none())
         {
-            let wrong = "S3 takes keys, and no logins made from auth.key: make one with `atoll key create NAME --role admin`, and put it into ATOLL_KEY";
+            let wrong = "S3 requires an access key and does not accept logins from auth.key: create one \
+                 with `atoll key create NAME --role admin` and set ATOLL_KEY";
             return Err(CliError::Usage(wrong.to_owned()));
         }
         let key = key.unwrap_or_else(ShownKey::stranger);
@@ -263,7 +265,7 @@ fn named(name: &ObjectName) -> Result<&ObjectName, CliError> {
     if name.key.is_empty() {
         let bucket = &name.bucket;
         return Err(CliError::Usage(format!(
-            "{bucket} is a bucket: say {bucket}/KEY, or --recursive where that is there"
+            "{bucket} is a bucket: specify {bucket}/KEY, or pass --recursive if the command supports it"
         )));
     }
     Ok(name)

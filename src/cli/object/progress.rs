@@ -33,7 +33,7 @@ impl Progress {
         };
         let template = if has_sizes { KNOWN } else { UNKNOWN };
         let style = ProgressStyle::with_template(template);
-        bar.set_style(style.expect("the templates are constants that parse"));
+        bar.set_style(style.expect("the constant templates are valid"));
         Self {
             bar,
             done: AtomicU64::new(0),

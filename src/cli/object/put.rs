@@ -25,14 +25,13 @@ use crate::model::limits::UPLOAD_PARTS_MAX;
 
 /// Arguments of `object put`.
 #[derive(Debug, Args)]
-#[command(after_help = "\
-Examples:
+#[command(after_help = "Examples:
   atoll object put cat.jpg photos/2026/
   atoll object put --recursive holiday photos/2026/holiday
   pg_dump shop | atoll object put - backups/shop.sql
-  atoll object put lock.json state/lock --new        fails if anybody has it, in whatever region
+  atoll object put lock.json state/lock --new        fails if the object exists in any region
 
-Run it again after it broke off: files that are there already are left out, and a large one goes on with the parts that are missing.")]
+To resume an interrupted upload, run the command again. Files and parts that were already uploaded are skipped.")]
 pub(crate) struct PutArgs {
     /// The file, or with --recursive the folder; `-` reads stdin
     from: PathBuf,
@@ -66,7 +65,7 @@ pub(super) async fn run(args: PutArgs, s3: &S3Client, context: &mut Context) -> 
     };
     if args.from.as_os_str() == "-" && !args.recursive {
         if args.to.key.is_empty() || args.to.key.ends_with('/') {
-            let wrong = "what stdin gives has no name of its own: say BUCKET/KEY";
+            let wrong = "uploading from stdin requires a full object name: specify BUCKET/KEY";
             return Err(CliError::Usage(wrong.to_owned()));
         }
         note_terminal();
@@ -93,13 +92,14 @@ fn file(path: &Path, mut object: ObjectName) -> Result<LocalFile, CliError> {
     if metadata.is_dir() {
         let folder = path.display();
         return Err(CliError::Usage(format!(
-            "{folder} is a folder: pass --recursive for all files in it"
+            "{folder} is a directory: pass --recursive to upload all files in it"
         )));
     }
     if object.key.is_empty() || object.key.ends_with('/') {
         let name = path.file_name().and_then(|name| name.to_str());
-        let name =
-            name.ok_or_else(|| CliError::Usage("this file has no name that a key could have".to_owned()))?;
+        let name = name.ok_or_else(|| {
+            CliError::Usage("cannot derive a key from the file name: specify BUCKET/KEY".to_owned())
+        })?;
         object.key.push_str(name);
     }
     Ok(LocalFile {
@@ -267,7 +267,7 @@ fn part_bytes(size: u64) -> usize {
     const MIB: u64 = 1024 * 1024;
     let least = size.div_ceil(UPLOAD_PARTS_MAX as u64).next_multiple_of(MIB);
     let bytes = usize::try_from(least.max(limits::OBJECT_PART_BYTES));
-    bytes.expect("no file has parts that are larger than the memory of its machine")
+    bytes.expect("the part size fits in usize")
 }
 
 /// The first part and those that follow, with their numbers.
@@ -294,7 +294,7 @@ async fn read_part(source: &mut (impl AsyncRead + Unpin), part_bytes: usize) -> 
     let mut source = source.take(part_bytes as u64);
     while part.len() < part_bytes {
         let read = source.read_buf(&mut part).await.map_err(|source| CliError::Io {
-            action: "read what is to be sent".to_owned(),
+            action: "read the data to upload".to_owned(),
             source,
         })?;
         if read == 0 {

@@ -61,7 +61,7 @@ impl Sum {
             text::milliseconds(seconds * 1000.0)
         );
         if self.unchanged > 0 {
-            text.push_str(&format!("; {} more had not changed", text::count(self.unchanged)));
+            text.push_str(&format!("; {} more unchanged", text::count(self.unchanged)));
         }
         text
     }
@@ -95,7 +95,7 @@ impl<'a> Transfer<'a> {
         let is_small = bytes.is_some_and(|bytes| bytes <= limits::OBJECT_PART_BYTES);
         let places = if is_small { 1 } else { self.requests };
         let place = self.places.acquire_many(places.into()).await;
-        place.expect("nobody closes it")
+        place.expect("the semaphore is never closed")
     }
 
     /// Tries something that moves so many bytes until it is done, or fails for good. It may be done twice.

@@ -9,11 +9,10 @@ use crate::cli::records::RecordKind::Registers;
 
 /// Arguments of `delete`.
 #[derive(Debug, Args)]
-#[command(after_help = "\
-Example:
+#[command(after_help = "Example:
   atoll delete packages vim
 
-Succeeds also if there is no such register: afterwards there is none.")]
+Succeeds even if the register does not exist.")]
 pub(crate) struct DeleteArgs {
     #[command(flatten)]
     record: RecordArgs,

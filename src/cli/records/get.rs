@@ -16,19 +16,17 @@ use crate::cli::text;
 
 /// Arguments of `get`.
 #[derive(Debug, Args)]
-#[command(after_help = "\
-Examples:
+#[command(after_help = "Examples:
   atoll get packages vim
   atoll get assets logo.png --output logo.png
   atoll get packages vim --json          value with version, content type and session token
 
-Where several people edit, in a namespace with the policy siblings:
+For concurrent editing in a namespace with the siblings policy:
   atoll get wiki home --output home.md --context-file home.read
   atoll put wiki home @home.md --context-file home.read
-Then nobody overwrites what he has not read.
+The write then replaces only the versions that were read.
 
-The exit code is 1 if there is no such register, or if it has several concurrent versions (only in namespaces that \
-keep them); --json shows those, and `atoll put --context` replaces them.")]
+The exit code is 1 if the register does not exist or has several concurrent versions (only in namespaces that keep siblings). --json shows the versions, and `atoll put --context` replaces them.")]
 pub(crate) struct GetArgs {
     #[command(flatten)]
     record: RecordArgs,
@@ -80,8 +78,8 @@ pub(crate) async fn run(args: GetArgs, context: &mut Context) -> Result<Outcome,
 
 fn describe_siblings(key: &str, siblings: &Siblings) -> String {
     format!(
-        "atoll: register \"{key}\" has {} concurrent versions\nhint: see them with --json; decide with \
-         `atoll put … --context {}`",
+        "atoll: register \"{key}\" has {} concurrent versions\nhint: show them with --json; \
+         resolve them with `atoll put … --context {}`",
         siblings.siblings.len(),
         text::escape(&siblings.context)
     )

@@ -20,10 +20,9 @@ use crate::model::limits;
 #[derive(Debug, Subcommand)]
 pub(crate) enum MapCommand {
     /// Write a field
-    #[command(after_help = "\
-Examples:
+    #[command(after_help = "Examples:
   atoll map set users alice age 42
-  atoll map set users alice name '\"Alice\"'          a text needs its JSON quotes
+  atoll map set users alice name '\"Alice\"'          strings need JSON quotes
   atoll map set users alice address @address.json")]
     Set(MapSetArgs),
     /// Print a field's JSON
@@ -197,7 +196,7 @@ fn parse_json(bytes: &[u8]) -> Result<Box<RawValue>, CliError> {
     serde_json::from_slice(bytes).map_err(|error| {
         let shown = text::preview(bytes, 60);
         let hint = match std::str::from_utf8(bytes).map(str::trim) {
-            Ok(word) if is_plain_word(word) => format!("; for a text, quote it: '\"{word}\"'"),
+            Ok(word) if is_plain_word(word) => format!("; to store a string, quote it: '\"{word}\"'"),
             _ => format!(": {error}"),
         };
         CliError::Usage(format!("the value {shown} is not JSON{hint}"))
@@ -234,7 +233,7 @@ mod tests {
         let message = parse_json(b"hello").unwrap_err().to_string();
         assert_eq!(
             message,
-            "the value \"hello\" is not JSON; for a text, quote it: '\"hello\"'"
+            "the value \"hello\" is not JSON; to store a string, quote it: '\"hello\"'"
         );
         let message = parse_json(b"{\"a\":").unwrap_err().to_string();
         assert!(message.contains("EOF"), "{message}");

@@ -109,7 +109,7 @@ pub(crate) async fn run(command: SetCommand, context: &mut Context) -> Result<Ou
         SetCommand::Members(args) => members(args, context).await,
         SetCommand::Contains { record, member } => {
             let client = context.connection.client()?;
-            let action = "look for a member of";
+            let action = "check for a member of";
             let found = client.read_record::<IgnoredAny>(action, Sets, record.name(), Some(&member));
             let found = found.await?.is_some();
             context.output.line(if found { "true" } else { "false" })?;

@@ -21,17 +21,15 @@ const WATCH_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Arguments of `status`.
 #[derive(Debug, Args)]
-#[command(after_help = "\
-Examples:
-  atoll status                                   the nodes of ./regions.toml
+#[command(after_help = "Examples:
+  atoll status                                   the nodes in ./regions.toml
   atoll status --config /etc/atoll/regions.toml
-  atoll status --endpoint http://127.0.0.1:8101  that node, and through it one of each other region
+  atoll status --endpoint http://127.0.0.1:8101  that node and, through it, one node per other region
   atoll status --watch
 
-Each node is shown with one line for each other region: the link to it, its round trip, how far the node's region is \
-behind it (lag; 0 ms when idle and caught up; with the changes that are missing and the time left, when behind), how many changes wait to be sent to it (backlog), and the last error. \
-Where a region has several nodes, a second table shows how each sees the others: whether it hears them, and how many partitions they lead. \
-The exit code is 1 only if no node answers.")]
+Each node has one row per peer region, with the link state, round-trip time, lag, backlog and last error. Lag is how far the node's region is behind the peer. It is 0 ms when idle and caught up, and otherwise includes the number of missing changes and the estimated catch-up time. Backlog is the number of changes waiting to be sent to the peer.
+
+For regions with several nodes, a second table shows each node's view of the other nodes: whether they are reachable and how many partitions they lead. The exit code is 1 only if no node responds.")]
 pub(crate) struct StatusArgs {
     #[command(flatten)]
     survey: SurveyArgs,
@@ -103,7 +101,10 @@ fn redraw(table: &str, context: &mut Context) -> Result<(), CliError> {
         return context.output.raw_line(&format!("{table}\n"));
     }
     context.output.bytes(HOME.as_bytes())?;
-    for line in table.lines().chain(["", "refreshed each second; Ctrl-C ends"]) {
+    for line in table
+        .lines()
+        .chain(["", "refreshing every second; press Ctrl-C to exit"])
+    {
         context
             .output
             .raw_line(&format!("{line}{CLEAR_TO_END_OF_LINE}"))?;
@@ -150,14 +151,14 @@ mod tests {
     fn a_node_that_is_named_twice_is_shown_once_and_a_silent_one_too() {
         let node = || report(json!({ "region": "us", "node": "us-1", "version": "0.1", "state": "healthy" }));
         let silent = NodeReport {
-            result: Err(ClientError::Setup("no hands".to_owned())),
+            result: Err(ClientError::Setup("setup failed".to_owned())),
             ..node()
         };
         let reports = without_repeats(vec![node(), node(), silent]);
         assert_eq!(reports.len(), 2);
         let shown = render(&reports);
         assert!(
-            shown.contains("us-1") && shown.contains("unreachable") && shown.contains("no hands"),
+            shown.contains("us-1") && shown.contains("unreachable") && shown.contains("setup failed"),
             "{shown}"
         );
         assert_eq!(as_json(&reports)[1]["reachable"], false);

@@ -43,7 +43,7 @@ pub(super) fn render(reports: &[NodeReport]) -> Option<String> {
 fn cells(node: &RegionNodeStatus) -> [comfy_table::Cell; 5] {
     let state = match (node.state.as_str(), node.silent_ms) {
         ("suspected", Some(silent_ms)) => {
-            format!("suspected, silent for {}", text::milliseconds(silent_ms))
+            format!("suspected, unresponsive for {}", text::milliseconds(silent_ms))
         }
         (state, _) => state.to_owned(),
     };
@@ -62,7 +62,7 @@ fn cells(node: &RegionNodeStatus) -> [comfy_table::Cell; 5] {
 fn leaderless(status: &NodeStatus) -> impl Iterator<Item = String> + '_ {
     status.leaderless.iter().map(|group| {
         format!(
-            " {}: no leader of partitions {}: {}",
+            " {}: no leader for partitions {}: {}",
             text::escape(&status.node),
             text::ranges(&group.partitions),
             text::escape(&group.reason)
@@ -98,15 +98,15 @@ mod tests {
             { "node": "us-east-2", "state": "suspected", "silent_ms": 12_000, "partitions_led": 0, "rtt_ms": 0.3,
               "last_error": "connection refused\u{1b}[2J" },
         ]);
-        let leaderless = json!([{ "reason": "too few are heard", "partitions": [0, 1, 2, 7] }]);
+        let leaderless = json!([{ "reason": "too few nodes are reachable", "partitions": [0, 1, 2, 7] }]);
         let text = shown(&nodes, &leaderless).unwrap();
         for expected in [
             "us-east-2",
-            "suspected, silent for 12",
+            "suspected, unresponsive for 12",
             "33",
             "0.3 ms",
             "connection refused\\u{1b}[2J",
-            "us-east-1: no leader of partitions 0-2, 7: too few are heard",
+            "us-east-1: no leader for partitions 0-2, 7: too few nodes are reachable",
         ] {
             assert!(text.contains(expected), "{expected} is missing in\n{text}");
         }

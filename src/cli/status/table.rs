@@ -64,7 +64,9 @@ fn missing(report: &NodeReport) -> Option<String> {
         let chunks = text::plural(status.missing_chunks, "chunk");
         let mib = text::count(status.missing_bytes.div_ceil(1 << 20));
         let node = text::escape(&status.node);
-        format!(" {node} lacks {chunks} of objects, some {mib} MiB, and gets them from other nodes")
+        format!(
+            " {node} is missing {chunks} of object data (about {mib} MiB), to be fetched from other nodes"
+        )
     })
 }
 
@@ -216,9 +218,9 @@ mod tests {
         };
         let shown = render_for(&[node(0), node(1200)], true);
         let last = shown.lines().last().unwrap();
-        assert_eq!(shown.matches("lacks").count(), 1, "{shown}");
+        assert_eq!(shown.matches("is missing").count(), 1, "{shown}");
         assert!(
-            last.contains("us-1 lacks 1 200 chunks of objects, some 1 200 MiB"),
+            last.contains("us-1 is missing 1 200 chunks of object data (about 1 200 MiB)"),
             "{shown}"
         );
     }

@@ -55,14 +55,14 @@ pub(super) fn gather(context: &NodeContext, now: Tick, commit: CommitDelay) -> (
 fn troubles(context: &NodeContext) -> Vec<String> {
     let mut reasons = BTreeSet::new();
     if let Err(error) = context.store.check_writable(0) {
-        reasons.insert(format!("writes are refused, reads go on: {error}"));
+        reasons.insert(format!("writes are rejected, but reads continue: {error}"));
     }
     for partition in context.partitions.ids() {
         context.partitions.read(partition, |view| {
             if let Some(why) = &view.stopped {
                 reasons.insert(format!("partition {partition} has stopped: {why}"));
             } else if let Some(why) = &view.write_trouble {
-                reasons.insert(format!("writes fail: {why}"));
+                reasons.insert(format!("writes are failing: {why}"));
             }
         });
     }
@@ -71,7 +71,7 @@ fn troubles(context: &NodeContext) -> Vec<String> {
             .failures
             .all()
             .into_iter()
-            .map(|failure| format!("a part of this node has failed: {failure}")),
+            .map(|failure| format!("a component of this node has failed: {failure}")),
     );
     reasons.into_iter().collect()
 }
@@ -81,8 +81,8 @@ fn lost_majority(silence: &Silence) -> Option<String> {
     let count = silence.without_majority.len();
     (count > 0).then(|| {
         format!(
-            "this node does not hear {}: too few nodes of this region are left to agree on anything in {count} partitions, which \
-             take no writes and are read at eventual only",
+            "this node cannot reach {}: {count} partitions have lost quorum, so they reject \
+             writes and serve only eventual reads",
             names(&silence.suspected)
         )
     })
@@ -126,7 +126,8 @@ fn diverged(context: &NodeContext) -> Option<String> {
     let (region, count) = differing.max_by_key(|(_, count)| *count)?;
     (count > 0).then(|| {
         format!(
-            "{count} partitions differ from those of {region} though both have the same changes: data have diverged; see `atoll scrub`"
+            "{count} partitions differ from {region} although both regions have the same \
+             changes: the data has diverged; see `atoll scrub`"
         )
     })
 }
@@ -136,15 +137,15 @@ fn damaged(context: &NodeContext) -> Option<String> {
     let damaged = context.scrub().damaged.len();
     if damaged > 0 {
         return Some(format!(
-            "{damaged} partitions have rows that cannot be read or have changed on the disk without being written, and no node that is reached \
-             has given the right ones: see `atoll scrub`"
+            "{damaged} partitions have unreadable or corrupt rows that no reachable node has \
+             repaired: see `atoll scrub`"
         ));
     }
     let differing = context.partitions.differing_from_leaders().len();
     (differing > 0).then(|| {
         format!(
-            "{differing} partitions of this node do not have the rows of the nodes that lead them, and no majority of the region has settled \
-             that yet: see `atoll scrub`"
+            "{differing} partitions on this node differ from their leaders, and no majority of \
+             the region has resolved the difference yet: see `atoll scrub`"
         )
     })
 }
@@ -157,14 +158,14 @@ fn missing(context: &NodeContext) -> Option<String> {
             missing.extend(
                 view.missing
                     .as_ref()
-                    .map(|what| format!("partition {partition} lacks {what}")),
+                    .map(|what| format!("partition {partition} is missing {what}")),
             );
         });
     }
     let example = missing.first()?;
     let count = missing.len();
     Some(format!(
-        "{count} partitions lack changes that no other region's log has or that nobody can be reached for \
-         ({example}): this region differs from the others until it gets them"
+        "{count} partitions are missing changes that are not in the log of any reachable region \
+         ({example}): this region differs from the others until it receives them"
     ))
 }

@@ -80,7 +80,7 @@ pub struct SealedSecret {
 
 /// Somebody wants to change a limit that is not theirs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-#[error("an admin of the cluster has limited this key, and alone can change that")]
+#[error("a cluster admin set this key's rate limit, so only a cluster admin can change it")]
 pub struct LimitKept;
 
 impl AccessKey {
@@ -204,7 +204,7 @@ mod tests {
         let policy = r#"{"Statement": {"Effect": "Deny", "Action": "*", "Resource": "*"}}"#;
         revoked.set_policy(Some(Policy::of_key(policy).unwrap()));
         revoked.revoke();
-        assert!(revoked.grant.policies.is_empty(), "nobody needs it");
+        assert!(revoked.grant.policies.is_empty(), "revocation drops the policies");
         for versions in [[whole.clone(), revoked.clone()], [revoked, whole]] {
             let agreed = AccessKey::agreed(versions).unwrap();
             assert!(agreed.is_revoked && agreed.secrets.is_empty());

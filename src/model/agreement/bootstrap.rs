@@ -194,9 +194,12 @@ impl Bootstrap {
         let is_in_use = stored.region_in_use().is_some();
         assert!(
             is_in_use || nodes.len() > 1,
-            "the only node of a region bootstraps nothing"
+            "a single-node region needs no bootstrap"
         );
-        assert!(nodes.contains(&own.node), "a node is one of its region");
+        assert!(
+            nodes.contains(&own.node),
+            "the local node must belong to its region"
+        );
         let bootstrap = Self {
             own,
             nodes,
@@ -219,7 +222,10 @@ impl Bootstrap {
     }
 
     fn initiator(&self) -> NodeId {
-        *self.nodes.first().expect("there are at least two")
+        *self
+            .nodes
+            .first()
+            .expect("a bootstrapping region has at least two nodes")
     }
 
     /// Another node asks. The answer counts for that incarnation of it alone.
@@ -408,7 +414,7 @@ impl Bootstrap {
         };
         assert!(
             record.nodes() == self.nodes,
-            "all nodes of the region have answered"
+            "all nodes of the region must have responded"
         );
         record
     }

@@ -12,7 +12,8 @@ use crate::model::ids::NodeId;
 pub enum BootstrapError {
     /// The record has other nodes than the configuration.
     #[error(
-        "this region is being bootstrapped with the nodes {} and regions.toml gives it {}: set regions.toml back until it is bootstrapped", listed(.bootstrapped), listed(.configured)
+        "this region is being bootstrapped with the nodes {}, but regions.toml lists {}: revert \
+         regions.toml until the bootstrap is complete", listed(.bootstrapped), listed(.configured)
     )]
     OtherNodes {
         /// The nodes of the record.
@@ -22,7 +23,10 @@ pub enum BootstrapError {
     },
     /// The data folder says that it is of another incarnation, in which acknowledged writes may have been lost.
     #[error(
-        "the data folder of {own} was a member of its region as {was}: its identity has changed since, so it may be missing entries that it acknowledged. The other nodes go on without it; `atoll node remove {}` on one of them, empty this data folder, start this node and `atoll node add {}`", own.node, own.node
+        "the data directory of {own} joined its region as {was}: its identity has changed since, \
+         so it may be missing entries that it acknowledged. The other nodes continue without it; \
+         run `atoll node remove {}` on one of them, empty this data directory, start this node \
+         and run `atoll node add {}`", own.node, own.node
     )]
     OtherIncarnation {
         /// This node.
@@ -32,7 +36,9 @@ pub enum BootstrapError {
     },
     /// The record names another incarnation of this node's data folder, before the region was in use.
     #[error(
-        "the bootstrap of this region with {} cannot be finished, since {own} has another disk than then; nothing was written to the region yet: stop all of its nodes, empty their data folders and start them again", listed(.members)
+        "the bootstrap of this region with {} cannot be finished because the disk of {own} was \
+         replaced; nothing was written to the region yet: stop all of its nodes, empty their data \
+         directories and restart them", listed(.members)
     )]
     CannotFinish {
         /// This node.
@@ -42,7 +48,10 @@ pub enum BootstrapError {
     },
     /// The record is of another incarnation of the initiator than the one for which this node waits.
     #[error(
-        "node {source_node} has a bootstrap record of {}, and this node has promised to be bootstrapped by {promised}, whose disk was replaced in between; nothing was written to the region yet: stop all of its nodes, empty their data folders and start them again", listed(.members)
+        "node {source_node} has a bootstrap record with the members {}, but this node only \
+         accepts a record from {promised}, whose disk was replaced during the bootstrap; nothing \
+         was written to the region yet: stop all of its nodes, empty their data directories and \
+         restart them", listed(.members)
     )]
     Overtaken {
         /// Who has the record.
@@ -54,7 +63,10 @@ pub enum BootstrapError {
     },
     /// Two records.
     #[error(
-        "this region has two bootstrap records: {first} and {second}, the second at node {source_node}. This must not happen, and going on would let the region give out the same changes twice: keep all data folders as they are, and find out which nodes are of another region or were copied from another folder"
+        "this region has two bootstrap records: {first} and {second}, the second on node \
+         {source_node}. This should never happen, and continuing could assign the same ID to \
+         different changes: leave all data directories untouched, and check which nodes belong to \
+         another region or use a copied data directory"
     )]
     Conflict {
         /// One.
@@ -88,25 +100,29 @@ pub enum Waiting {
 impl fmt::Display for Waiting {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::NoAnswer => f.write_str("it does not answer"),
+            Self::NoAnswer => f.write_str("it is not responding"),
             Self::OtherNodes(nodes) => write!(
                 f,
-                "its regions.toml has the nodes {}: make them equal",
+                "its regions.toml has the nodes {}: configure the same nodes everywhere",
                 listed(nodes)
             ),
-            Self::ToBootstrap => f.write_str("it bootstraps the region when it has seen all nodes"),
+            Self::ToBootstrap => f.write_str("it will bootstrap the region once it has reached all nodes"),
             Self::OtherInitiator(member) => write!(
                 f,
-                "it waits for {member}, an earlier disk of this node whose clock was ahead: correct the clock, empty this node's data folder and start it again"
+                "it is waiting for {member}, a previous data directory of this node that was \
+                 created with a later clock time: correct the clock, empty this node's data \
+                 directory and restart it"
             ),
             Self::ToAdd(own) => write!(
                 f,
-                "its region is in use without this node: `atoll node add {own}`"
+                "the region is running without this node: run `atoll node add {own}`"
             ),
             Self::ToStore => f.write_str("it has not stored the bootstrap record yet"),
             Self::OtherMember(member) => write!(
                 f,
-                "it is {member} now, and the bootstrap record names an earlier disk of it: stop all nodes of the region, empty their data folders (nothing was written yet) and start them again"
+                "it is now {member}, but the bootstrap record names its previous disk: stop all \
+                 nodes of the region, empty their data directories (nothing was written yet) and \
+                 restart them"
             ),
         }
     }

@@ -110,7 +110,7 @@ impl World {
             reply = self.machines[of].running.as_mut().unwrap().asked(asker);
         }
         let Reply::Answer(answer) = reply else {
-            panic!("it was stored")
+            panic!("expected a response once the state is stored")
         };
         self.on_its_way.push(OnItsWay {
             to: by,
@@ -311,7 +311,10 @@ fn a_record_on_its_way_from_an_initiator_that_lost_its_disk_does_not_become_a_se
         world.happen(ask(0, 2));
         world.happen(arrive);
         world.happen(step(0));
-        assert!(world.machines[0].disk.record().is_some(), "it bootstraps anew");
+        assert!(
+            world.machines[0].disk.record().is_some(),
+            "the initiator creates a new record"
+        );
         world.happen(step(1));
         world.settle();
         assert_eq!(world.bootstrapped(), 3);

@@ -91,7 +91,7 @@ fn the_first_by_name_bootstraps_when_all_others_have_promised_lately() {
 fn others_wait_for_the_initiator_and_take_its_record() {
     let mut second = fresh(2);
     let Reply::StoreFirst(promise) = second.asked(member(1, 5)) else {
-        panic!("it is durable before it is given");
+        panic!("the state must be persisted before responding");
     };
     second.stored(promise);
     assert_eq!(second.asked(member(1, 5)), Reply::Answer(says(2, 5, promised())));
@@ -100,7 +100,11 @@ fn others_wait_for_the_initiator_and_take_its_record() {
     assert_eq!(waiting(&second), [(node(1), Waiting::ToBootstrap)].into());
     let recorded = BootstrapState::Recorded(record([5; 3]));
     second.answered(NOW, says(3, 5, recorded.clone()));
-    assert_eq!(step(&second), Ok(Step::Store(recorded.clone())), "from anybody");
+    assert_eq!(
+        step(&second),
+        Ok(Step::Store(recorded.clone())),
+        "any node can supply the record"
+    );
     second.stored(recorded.clone());
     assert_eq!(waiting(&second), [(node(1), Waiting::ToStore)].into());
     second.answered(NOW, says(1, 5, recorded));
@@ -139,9 +143,9 @@ fn a_node_with_another_disk_than_in_the_record_is_refused_with_what_to_do() {
     };
     for state in [BootstrapState::Complete(record([5; 3])), in_use] {
         let error = start(3, 6, state).unwrap_err().to_string();
-        let words = "`atoll node remove n3` on one of them, empty this data folder";
+        let words = "`atoll node remove n3` on one of them, empty this data directory";
         assert!(
-            error.contains("n3@6 was a member of its region as n3@5") && error.contains(words),
+            error.contains("n3@6 joined its region as n3@5") && error.contains(words),
             "{error}"
         );
     }
@@ -193,7 +197,7 @@ fn a_record_of_other_nodes_than_the_configuration_is_refused() {
     other.members.insert(member(4, 5));
     let recorded = BootstrapState::Recorded(other.clone());
     let error = start(2, 5, recorded.clone()).unwrap_err();
-    let words = "bootstrapped with the nodes n1, n2, n3, n4 and regions.toml gives it n1, n2, n3";
+    let words = "bootstrapped with the nodes n1, n2, n3, n4, but regions.toml lists n1, n2, n3";
     assert!(error.to_string().contains(words), "{error}");
     let mut second = fresh(2);
     second.answered(NOW, says(3, 5, recorded));
@@ -214,7 +218,7 @@ fn answers_of_a_node_with_another_configuration_count_for_nothing() {
     assert!(
         waiting[&node(3)]
             .to_string()
-            .contains("n0, n1, n2, n3: make them equal")
+            .contains("n0, n1, n2, n3: configure the same nodes everywhere")
     );
 }
 
@@ -225,14 +229,20 @@ fn who_has_promised_itself_to_a_later_incarnation_of_the_initiator_takes_no_reco
     let promise = BootstrapState::NoRecord(Some(member(1, 8)));
     assert_eq!(second.asked(member(1, 8)), Reply::StoreFirst(promise.clone()));
     second.stored(promise.clone());
-    assert_eq!(waiting(&second).len(), 2, "what was heard is forgotten");
+    assert_eq!(waiting(&second).len(), 2, "earlier responses are discarded");
     // On its way since before.
     second.answered(NOW, says(1, 5, BootstrapState::Recorded(record([5; 3]))));
     assert_eq!(waiting(&second).len(), 2);
     assert_eq!(second.asked(member(1, 5)), Reply::Answer(says(2, 5, promise)));
     second.answered(NOW, says(3, 5, BootstrapState::Recorded(record([5; 3]))));
     let error = step(&second).unwrap_err().to_string();
-    assert!(error.starts_with("node n3 has a bootstrap record of n1@5, n2@5, n3@5, and this node has promised to be bootstrapped by n1@8"), "{error}");
+    assert!(
+        error.starts_with(
+            "node n3 has a bootstrap record with the members n1@5, n2@5, n3@5, but this node only \
+         accepts a record from n1@8"
+        ),
+        "{error}"
+    );
 }
 
 #[test]
@@ -263,7 +273,11 @@ fn a_member_that_lost_its_disk_before_all_had_the_record_is_waited_for_with_what
     initiator.answered(NOW, says(3, 6, BootstrapState::NoRecord(None)));
     let waiting = waiting(&initiator);
     assert_eq!(waiting, [(node(3), Waiting::OtherMember(member(3, 6)))].into());
-    assert!(waiting[&node(3)].to_string().contains("empty their data folders"));
+    assert!(
+        waiting[&node(3)]
+            .to_string()
+            .contains("empty their data directories")
+    );
 }
 
 #[test]

@@ -47,7 +47,7 @@ fn a_floor_is_stored_ahead_at_every_second_heartbeat() {
         }
         assert!(
             floor.acknowledged() >= stamp(ms + 99),
-            "no promise waits for the disk"
+            "closing a timestamp must not wait for the disk"
         );
     }
     assert!((50..=51).contains(&steps), "{steps}");
@@ -58,7 +58,11 @@ fn only_what_is_durable_is_acknowledged_and_the_floor_is_there_before() {
     let mut floor = floor();
     let step = floor.ask(stamp(1000)).unwrap();
     assert_eq!((floor.acknowledged(), floor.floor()), (stamp(0), step));
-    assert_eq!(floor.ask(stamp(1300)), None, "one after the other");
+    assert_eq!(
+        floor.ask(stamp(1300)),
+        None,
+        "only one write is in flight at a time"
+    );
     floor.record(Some(step));
     assert_eq!((floor.acknowledged(), floor.floor()), (step, step));
 }
@@ -72,7 +76,7 @@ fn a_step_that_failed_is_asked_for_again_and_the_floor_stays() {
     assert_eq!(
         floor.ask(stamp(900)),
         Some(step),
-        "what is stored never gets smaller"
+        "the stored floor never decreases"
     );
     floor.record(Some(step));
     assert_eq!((floor.acknowledged(), floor.floor()), (step, step));
@@ -91,7 +95,7 @@ fn floors_of_voters_are_adopted_whatever_the_own_clock_says() {
     assert_eq!(floor.adopt([stamp(10), stamp(9000)]), Some(stamp(9000)));
     floor.record(Some(step));
     assert_eq!((floor.acknowledged(), floor.floor()), (step, stamp(9000)));
-    assert_eq!(floor.ask(stamp(1400)), None, "one is on its way");
+    assert_eq!(floor.ask(stamp(1400)), None, "a write is already in flight");
     floor.record(Some(stamp(9000)));
     assert_eq!(floor.acknowledged(), stamp(9000));
     assert_eq!(floor.adopt([stamp(10), stamp(9000)]), None);
@@ -106,7 +110,7 @@ fn a_promise_is_what_a_majority_and_the_leader_have_stored() {
     assert_eq!(
         promise.promise(stamp(40), &three),
         Hlc::ZERO,
-        "not without the leader"
+        "the leader must persist its floor too"
     );
     promise.acknowledged(member(1), stamp(30));
     assert_eq!(promise.promise(stamp(40), &three), stamp(30));
@@ -114,10 +118,10 @@ fn a_promise_is_what_a_majority_and_the_leader_have_stored() {
     assert_eq!(
         promise.promise(stamp(40), &three),
         stamp(40),
-        "not beyond what is wanted"
+        "capped at the requested timestamp"
     );
     assert_eq!(promise.promise(stamp(70), &three), stamp(50));
-    assert_eq!(promise.promise(stamp(10), &three), stamp(50), "never back");
+    assert_eq!(promise.promise(stamp(10), &three), stamp(50), "never decreases");
 }
 
 #[test]

@@ -39,7 +39,7 @@ pub fn cover(
                 best = Some((*node, more));
             }
         }
-        let (node, more) = best.expect("everything that is left has a holder");
+        let (node, more) = best.expect("every remaining partition has a holder");
         left = left.without(&more);
         asked.insert(node, more);
     }

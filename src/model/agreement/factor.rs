@@ -19,7 +19,8 @@ pub enum FactorError {
     Range(i64),
     /// An even number costs a replica and survives nothing more: a majority of 4 is 3, as is one of 5.
     #[error(
-        "{given} is even: {given} replicas survive the loss of no more nodes than {below} do; use {below} or {above}"
+        "{given} is even: {given} replicas tolerate no more node failures than {below}; use \
+         {below} or {above}"
     )]
     Even {
         /// The number as given.
@@ -31,7 +32,8 @@ pub enum FactorError {
     },
     /// The region has fewer nodes.
     #[error(
-        "{given} replicas need {given} nodes, and the region has {nodes}: add nodes, or use {most} or less"
+        "{given} replicas need {given} nodes, but the region has {nodes}: add nodes, or use \
+         {most} or less"
     )]
     TooFewNodes {
         /// The number as given.

@@ -28,7 +28,10 @@ fn what_has_begun_before_a_mark_is_under_way_until_it_has_ended() {
     assert!(writes.is_under_way(P, epoch(1, 0), mark));
     writes.end(&first);
     assert!(!writes.is_under_way(P, epoch(1, 0), mark));
-    assert!(writes.under_way.is_empty(), "nothing is kept");
+    assert!(
+        writes.under_way.is_empty(),
+        "finished writes leave no state behind"
+    );
 }
 
 #[test]
@@ -333,6 +336,9 @@ fn each_rule_is_needed() {
         Without::Wait,
         Without::Barrier,
     ] {
-        assert!(!missed_in(without).is_empty(), "{without:?} is not missed");
+        assert!(
+            !missed_in(without).is_empty(),
+            "omitting {without:?} caused no violation"
+        );
     }
 }

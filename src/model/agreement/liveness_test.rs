@@ -71,7 +71,7 @@ fn who_was_overtaken_comes_last_for_a_minute_and_who_is_not_heard_does_not_come(
     };
     assert_eq!(order_at(100, None), [first, second]);
     assert_eq!(order_at(200, Some(first)), [second, first]);
-    assert_eq!(order_at(300, None), [second, first], "it stays so");
+    assert_eq!(order_at(300, None), [second, first], "the penalty persists");
     assert_eq!(order_at(400, Some(second)), [first, second], "both are slow");
     assert_eq!(order_at(500, Some(first)), [second, first]);
     assert_eq!(order_at(60_499, None), [second, first]);
@@ -96,9 +96,12 @@ fn a_leader_is_given_up_by_a_majority_only() {
     assert!(!is_leaderless(&heard(3000, &[])));
     assert!(
         !is_leaderless(&heard(1000, &[])),
-        "only this node does not hear it"
+        "only this node suspects the leader"
     );
-    assert!(!is_leaderless(&heard(3000, &[first])), "only the other does not");
+    assert!(
+        !is_leaderless(&heard(3000, &[first])),
+        "only node 2 suspects the leader"
+    );
     assert!(is_leaderless(&heard(1000, &[first])));
 }
 
@@ -113,7 +116,7 @@ fn a_voter_that_has_not_learnt_of_the_leader_has_given_it_up() {
         is_leaderless(&liveness)
     };
     assert!(says(1000));
-    assert!(!says(3000), "it alone deposes nobody");
+    assert!(!says(3000), "a single voter cannot depose the leader");
 }
 
 #[test]
@@ -148,8 +151,14 @@ fn unknown_and_former_nodes_are_not_minded() {
     liveness.set_peers([second, third], at(3000));
     assert!(liveness.suspected(at(3000)).is_empty());
     liveness.heard(at(3000), first, [G].into(), all_but(&[]));
-    assert!(is_leaderless(&liveness), "it does not lead here");
-    assert!(liveness.is_mutual(at(3000), second), "known as before");
+    assert!(
+        is_leaderless(&liveness),
+        "a removed node does not count as the leader"
+    );
+    assert!(
+        liveness.is_mutual(at(3000), second),
+        "remaining peers keep their state"
+    );
 }
 
 /// Who should lead in the place of each of three nodes, by what that one knows after so long. Some do not hear others for a while from the
@@ -202,7 +211,7 @@ fn two_that_do_not_reach_each_other_hand_over_to_the_third_until_they_do() {
         |from, to| (from, to) == (1, 0),
     ];
     for is_cut in ways {
-        assert_eq!(successors(6000, is_cut)[0], None, "it may pass");
+        assert_eq!(successors(6000, is_cut)[0], None, "the outage may be transient");
         assert_eq!(successors(8000, is_cut), [Some(third), Some(third), None]);
         assert_eq!(successors(19_000, is_cut), [Some(third), Some(third), None]);
         assert_eq!(successors(21_000, is_cut), [None, Some(first), Some(first)]);

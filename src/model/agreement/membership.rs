@@ -67,29 +67,32 @@ pub enum NodeChange {
 pub enum ChangeNodeError {
     /// It is not one of the region's by configuration.
     #[error(
-        "{0} is not a node of this region in the regions.toml of the node that leads it: add it there, on all nodes, and let them read it again"
+        "{0} is not listed for this region in the region leader's regions.toml: add it on all \
+         nodes and reload the configuration"
     )]
     NotConfigured(NodeId),
     /// It is no member.
-    #[error("{0} is not a member of this region: `atoll node list` shows those that are")]
+    #[error("{0} is not a member of this region: run `atoll node list` to see the members")]
     NotAMember(NodeId),
     /// It was never met.
-    #[error("{0} was not reached: start it with the regions.toml of the others, then try again")]
+    #[error("{0} is unreachable: start it with the same regions.toml as the other nodes, then try again")]
     NotReached(NodeId),
     /// Its disk is another one than that of the member with its name.
     #[error(
-        "{} is a member of this region as {member}, whose disk is gone: `atoll node remove {}` first, then add it", member.node, member.node
+        "{} is already a member of this region as {member}, whose disk was lost: run `atoll node \
+         remove {}` first, then add it again", member.node, member.node
     )]
     OtherIncarnation {
         /// The member.
         member: MemberId,
     },
     /// There would be nobody left.
-    #[error("{0} is the only node of this region that takes part: add another one first")]
+    #[error("{0} is the only active node in this region: add another node first")]
     LastNode(NodeId),
     /// There would be too few copies.
     #[error(
-        "without {node} this region has {left} nodes for {factor} copies of everything: add another node first, or say that fewer copies are wanted (`--fewer-copies`)"
+        "removing {node} would leave this region with {left} nodes for {factor} replicas: add \
+         another node first, or pass `--fewer-copies` to accept fewer replicas"
     )]
     FewerCopies {
         /// Which.
@@ -101,7 +104,8 @@ pub enum ChangeNodeError {
     },
     /// Those that are left could not agree on it.
     #[error(
-        "without {node} too few nodes of this region can be heard to go on ({} cannot): start them first", .silent.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ")
+        "without {node}, too few nodes in this region are reachable to form a quorum \
+         (unreachable: {}): start them first", .silent.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ")
     )]
     TooManySilent {
         /// Which.
@@ -110,10 +114,13 @@ pub enum ChangeNodeError {
         silent: BTreeSet<NodeId>,
     },
     /// Another change is under way.
-    #[error("the nodes of this region are being changed at the moment: try again in a second")]
+    #[error("another membership change is in progress in this region: try again in a second")]
     UnderWay,
     /// The leader was lost, or the group has failed.
-    #[error("the change may or may not have been made: {0}; `atoll node list` shows what holds")]
+    #[error(
+        "the change may or may not have been applied: {0}; run `atoll node list` to check the \
+         current membership"
+    )]
     Unknown(String),
     /// No leader was asked, since there is none; the text says why, and what to do.
     #[error("{0}")]

@@ -61,13 +61,13 @@ fn settle(plan: &Plan, group: &mut GroupMembers) -> usize {
             MembershipStep::None if plan.is_reached_by(group) => return fewest,
             MembershipStep::None => {
                 let next = plan.order(group.partition)[0];
-                assert_ne!(next, leader, "{group:?} stands still");
+                assert_ne!(next, leader, "{group:?} makes no progress");
                 leader = next;
             }
             step => apply(group, &step),
         }
     }
-    panic!("{group:?} does not come to an end");
+    panic!("{group:?} does not converge");
 }
 
 #[test]

@@ -56,10 +56,10 @@ impl Placement {
     pub fn new(partitions: PartitionCount, factor: ReplicationFactor, nodes: &[PlacementNode]) -> Self {
         assert!(
             nodes.len() >= factor.get(),
-            "the factor was checked against the nodes"
+            "the replication factor was validated against the node count"
         );
         let mut leaders: BTreeMap<NodeId, usize> = nodes.iter().map(|node| (node.id, 0)).collect();
-        assert!(leaders.len() == nodes.len(), "names of nodes are unique");
+        assert!(leaders.len() == nodes.len(), "node names are unique");
         let leaders_max = leaders_max(usize::from(partitions.get()), nodes.len());
         let place = |partition| {
             let mut replicas = choose(partition, factor.get(), nodes);

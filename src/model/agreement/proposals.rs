@@ -41,7 +41,10 @@ impl<T> OpenProposal<T> {
     /// # Panics
     /// When one is open: what the next one says would rest on an unknown state.
     pub fn proposed(&mut self, id: ProposalId, epoch: Epoch, kept: T) {
-        assert!(self.0.is_none(), "one proposal is in flight for each partition");
+        assert!(
+            self.0.is_none(),
+            "at most one proposal is in flight per partition"
+        );
         self.0 = Some((id, epoch, kept));
     }
 

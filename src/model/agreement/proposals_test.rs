@@ -34,7 +34,11 @@ fn what_is_applied_is_made() {
 #[test]
 fn what_was_not_applied_before_a_later_epoch_never_is() {
     let mut open = proposed(5);
-    assert_eq!(open.applied(epoch(5), None), None, "it may still come");
+    assert_eq!(
+        open.applied(epoch(5), None),
+        None,
+        "the proposal can still be applied"
+    );
     assert_eq!(open.applied(epoch(6), None), Some((ID, Resolution::NeverMade)));
 }
 

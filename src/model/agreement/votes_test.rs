@@ -108,11 +108,7 @@ fn a_stored_vote_counts_after_a_restart() {
 fn two_leaders_of_one_term_are_told_apart() {
     let mut votes = voter();
     assert!(grant(&mut votes, at(0), epoch(6, "b")));
-    assert_eq!(
-        heartbeat(&mut votes, at(1), "a", 6),
-        [G],
-        "b's vote is the later one"
-    );
+    assert_eq!(heartbeat(&mut votes, at(1), "a", 6), [G], "b's epoch sorts later");
     assert!(heartbeat(&mut votes, at(2), "c", 6).is_empty());
 }
 
@@ -121,7 +117,10 @@ fn a_vote_that_is_being_stored_counts_until_it_is_refused() {
     let mut votes = voter();
     assert!(votes.ask(at(0), G, epoch(6, "b")));
     assert_eq!(heartbeat(&mut votes, at(1), "a", 5), [G]);
-    assert!(!votes.ask(at(2), G, epoch(7, "c")), "one at a time");
+    assert!(
+        !votes.ask(at(2), G, epoch(7, "c")),
+        "only one vote can be pending"
+    );
     votes.record(G, false);
     assert!(heartbeat(&mut votes, at(3), "a", 5).is_empty());
 }

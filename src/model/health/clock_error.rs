@@ -62,7 +62,7 @@ mod tests {
         assert_eq!(middle_ms([]), None);
         assert_eq!(middle_ms([-7]), Some(-7));
         assert_eq!(middle_ms([0, 900, 3]), Some(3));
-        assert_eq!(middle_ms([0, 900, 890]), Some(890), "two others agree");
+        assert_eq!(middle_ms([0, 900, 890]), Some(890), "the other two clocks agree");
         assert_eq!(middle_ms([0, i64::MIN, i64::MAX]), Some(0));
     }
 

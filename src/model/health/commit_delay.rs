@@ -178,7 +178,7 @@ mod tests {
         assert_eq!(delays.read(at(1100), None).oldest_ms, 400);
         delays.ended(PartitionId(1), at(1100));
         let left = delays.read(at(1100), None);
-        assert_eq!(left.oldest_ms, 100, "the other began at 400");
+        assert_eq!(left.oldest_ms, 100, "the other commit started at 400");
     }
 
     #[test]
@@ -200,7 +200,7 @@ mod tests {
         assert_eq!(
             delays.read(at(9500), Some(3)).batch_ms,
             0,
-            "the process did not run"
+            "the process was paused"
         );
     }
 
@@ -216,7 +216,7 @@ mod tests {
         assert_eq!(read(5999, Some(1)), (0, false));
         assert_eq!(read(6000, Some(1)), (1, true));
         assert_eq!(read(6500, Some(1)), (1, true));
-        assert_eq!(read(7000, Some(2)), (1, false), "that may have been all");
+        assert_eq!(read(7000, Some(2)), (1, false), "a single stall is tolerated");
         assert_eq!(read(12_000, Some(2)), (2, true));
         assert_eq!(read(13_000, Some(3)), (2, true));
         assert_eq!(read(13_100, None), (2, true));
@@ -226,6 +226,6 @@ mod tests {
         assert_eq!(read(60_000, Some(4)), (1, true));
         delays.forgive(10_000, at(60_000));
         let forgiven = delays.read(at(60_000), Some(4));
-        assert_eq!(forgiven.hung_batches, 0, "the process did not run");
+        assert_eq!(forgiven.hung_batches, 0, "the process was paused");
     }
 }

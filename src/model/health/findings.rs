@@ -51,7 +51,8 @@ impl Signals {
         // `>=`: from then on requests time out.
         if inputs.commit.oldest_ms >= thresholds.commit_stalled_ms {
             findings.blocking.push(format!(
-                "a commit has waited for the disk for {} ms: writes time out; look at the disk",
+                "a commit has been waiting for the disk for {} ms, so writes are timing out; \
+                 check the disk",
                 inputs.commit.oldest_ms
             ));
         }
@@ -86,10 +87,10 @@ impl Signals {
         for peer in inputs.peers.iter().filter(|peer| !peer.is_paused) {
             let region = peer.region;
             if let Some(calm_ms) = peer.quarantined_for_ms {
-                degrading.push(format!("the link to {region} is in state quarantined"));
+                degrading.push(format!("the link to {region} is quarantined"));
                 held_ms.push(calm_ms);
             } else if peer.needs_resync {
-                degrading.push(format!("the link to {region} is in state resync"));
+                degrading.push(format!("the link to {region} needs a resync"));
                 held_ms.push(0);
             }
         }
@@ -114,7 +115,7 @@ impl Signals {
             .measure(now, commit_ms, thresholds.commit_slow_ms, patience_ms)
         {
             found.push(format!(
-                "group commits take {commit_ms} ms: the disk is slow or has too much to do"
+                "group commits take {commit_ms} ms: the disk is slow or overloaded"
             ));
         }
         found.extend(self.judge_lag(now, thresholds, &inputs.peers));
@@ -124,7 +125,8 @@ impl Signals {
             .measure(now, log_percent, thresholds.log_degraded_percent, patience_ms)
         {
             found.push(format!(
-                "the logs have taken {log_percent} % of log_retention_bytes: at 100 % peers that are away need a resync"
+                "the logs use {log_percent}% of log_retention_bytes: at 100%, disconnected peers \
+                 will need a resync"
             ));
         }
         let clock_error_ms = inputs.clock_error_ms;
@@ -133,7 +135,7 @@ impl Signals {
             .measure(now, clock_error_ms, thresholds.clock_error_ms, patience_ms)
         {
             found.push(format!(
-                "this node's clock is {clock_error_ms} ms from those of the other regions: mend it, look at NTP"
+                "this node's clock differs from the other regions by {clock_error_ms} ms: check NTP"
             ));
         }
         if self
@@ -159,11 +161,11 @@ impl Signals {
             .measure(now, lag_ms, thresholds.lag_degraded_ms, thresholds.patience_ms);
         is_behind.then(|| match furthest {
             Some(peer) => format!(
-                "this region lacks {} changes of {} and is {lag_ms} ms behind it",
+                "this region is missing {} changes from {} and is {lag_ms} ms behind it",
                 peer.behind_changes, peer.region
             ),
             // Between both thresholds it may be behind nobody for a moment.
-            None => "this region was far behind a peer until now".to_owned(),
+            None => "this region was recently far behind a peer".to_owned(),
         })
     }
 
@@ -185,7 +187,8 @@ impl Signals {
         let is_lost = self.quorum.observe(now, is_minority, thresholds.quorum_lost_ms);
         is_lost.then(|| {
             format!(
-                "{} are silent, so this region is not with a majority: it goes on by itself",
+                "this region cannot reach a majority of regions and is operating independently \
+                 (unreachable: {})",
                 unheard.join(", ")
             )
         })

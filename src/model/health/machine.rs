@@ -232,7 +232,7 @@ impl HealthMachine {
             if self.signals.is_silent(place) {
                 let waits = now.millis_since(self.since) < thresholds.recovering_silence_ms;
                 if waits && !is_new {
-                    waiting.push(format!("waiting for a word of {region}"));
+                    waiting.push(format!("waiting for a heartbeat from {region}"));
                     may_stall = false;
                 }
                 continue;
@@ -247,7 +247,7 @@ impl HealthMachine {
             }
             if peer.behind_changes > 0 && !is_near {
                 let behind = peer.behind_changes;
-                waiting.push(format!("catching up: {behind} changes of {region} are missing"));
+                waiting.push(format!("catching up: {behind} changes from {region} are missing"));
             }
         }
         let stalled_ms = now.millis_since(self.catch_up.progressed_at);
@@ -267,14 +267,14 @@ impl HealthMachine {
         match (state, progress) {
             (RegionState::Healthy, _) => {}
             (RegionState::Recovering, Progress::Waiting(waiting)) => reasons.extend(waiting),
-            (RegionState::Recovering, _) => reasons.push("it was unhealthy until now".to_owned()),
+            (RegionState::Recovering, _) => reasons.push("recovering from an unhealthy state".to_owned()),
             (_, Progress::Stalled) if reasons.is_empty() => reasons.push(format!(
-                "this region lacks changes of its peers, and none have come for {} ms",
+                "this region is missing changes from its peers and has made no progress for {} ms",
                 self.thresholds.recovering_stalled_ms
             )),
             (_, _) if reasons.is_empty() => {
                 reasons.push(format!(
-                    "what was wrong is over since less than calm_ms ({calm_ms} ms)"
+                    "the last problem cleared less than stabilization_ms ({calm_ms} ms) ago"
                 ));
             }
             (_, _) => {}

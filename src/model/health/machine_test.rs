@@ -122,12 +122,12 @@ fn an_empty_region_waits_for_nobody_until_it_hears_that_it_lacks_something() {
     assert_eq!(
         run.look_for(3000, &alone),
         RegionState::Healthy,
-        "a new cluster that is still alone"
+        "a new cluster whose peers have not started yet"
     );
     assert_eq!(
         run.look(&missing),
         RegionState::Healthy,
-        "others that come later are not waited for"
+        "peers that appear after the grace period do not trigger recovery"
     );
 }
 

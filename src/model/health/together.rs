@@ -58,9 +58,17 @@ mod tests {
         let full = health(RegionState::Unhealthy, Some("the disk is full"));
         let degraded = health(RegionState::Degraded, Some("n2: the disk is full"));
         assert_eq!(seen(healthy.clone(), full.clone()), degraded);
-        assert_eq!(seen(full.clone(), healthy.clone()), full, "it does not serve");
+        assert_eq!(
+            seen(full.clone(), healthy.clone()),
+            full,
+            "an unhealthy node reports its local state"
+        );
         let clock = health(RegionState::Degraded, Some("a clock is wrong"));
-        assert_eq!(seen(clock.clone(), clock.clone()), clock, "said once");
+        assert_eq!(
+            seen(clock.clone(), clock.clone()),
+            clock,
+            "duplicate reasons are reported once"
+        );
         assert_eq!(seen(clock.clone(), healthy.clone()), clock);
         let starting = health(RegionState::Recovering, Some("it has just started"));
         assert_eq!(seen(healthy.clone(), starting), healthy);

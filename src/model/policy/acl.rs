@@ -80,7 +80,7 @@ impl Acl {
     /// As it is stored.
     #[must_use]
     pub fn text(&self) -> String {
-        serde_json::to_string(self).expect("it has texts and numbers alone")
+        serde_json::to_string(self).expect("an ACL contains only strings and numbers")
     }
 
     /// Whether it lets in more than single keys.

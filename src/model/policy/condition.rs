@@ -145,24 +145,26 @@ impl Condition {
         let base = name.strip_suffix("IfExists").unwrap_or(name);
         let if_exists = base.len() < name.len();
         let (known, operators) =
-            ConditionKey::parse(key).ok_or_else(|| format!("there is no condition key {key:?}"))?;
+            ConditionKey::parse(key).ok_or_else(|| format!("unknown condition key {key:?}"))?;
         let (is_null, is_plain) = (base == "Null", quantifier == Quantifier::One && !if_exists);
         if !is_null && !operators.split(' ').any(|begin| base.starts_with(begin)) {
             let operators = operators.replace(' ', " or ");
-            return Err(format!("{operator} does not compare {key}: use {operators} …"));
+            return Err(format!(
+                "{operator} cannot be used with {key}: use an operator that starts with {operators}"
+            ));
         }
         if is_null && !is_plain {
-            return Err(format!("there is no operator {operator:?}: use Null"));
+            return Err(format!("unknown operator {operator:?}: use Null"));
         }
         if !is_null && quantifier == Quantifier::One && known == ConditionKey::RequestObjectTagKeys {
             return Err(format!(
-                "{key} has several values: use ForAnyValue:{operator} or ForAllValues:{operator}"
+                "{key} is multivalued: use ForAnyValue:{operator} or ForAllValues:{operator}"
             ));
         }
         if known == ConditionKey::CopySource && values.iter().any(|value| value.starts_with('/')) {
-            return Err(format!("{key} begins with no slash: write BUCKET/KEY"));
+            return Err(format!("{key} must not start with a slash: use BUCKET/KEY"));
         }
-        let test = Test::parse(base, values)?.ok_or_else(|| format!("there is no operator {operator:?}"))?;
+        let test = Test::parse(base, values)?.ok_or_else(|| format!("unknown operator {operator:?}"))?;
         Ok(Self {
             key: known,
             quantifier,
@@ -245,14 +247,18 @@ impl Test {
             "StringEqualsIgnoreCase" | "StringNotEqualsIgnoreCase" => texts(false, true),
             "StringLike" | "StringNotLike" => texts(true, false),
             "Bool" | "Null" if !values.iter().all(is_truth) => Err(format!(
-                "{operator} takes \"true\" or \"false\", and not {values:?}"
+                "{operator} expects \"true\" or \"false\", but got {values:?}"
             )),
             "Bool" => texts(false, true),
             "Null" => Ok(Some(Self::Missing(values.iter().any(|value| value == "true")))),
             "IpAddress" | "NotIpAddress" => {
                 let networks = values.iter().map(|value| {
-                    IpNetwork::parse(value)
-                        .ok_or_else(|| format!("{value:?} is no address: write 10.0.0.7 or 10.0.0.0/8"))
+                    IpNetwork::parse(value).ok_or_else(|| {
+                        format!(
+                            "{value:?} is not an IP address or network: use a value such as \
+                             10.0.0.7 or 10.0.0.0/8"
+                        )
+                    })
                 });
                 Ok(Some(Self::Network(networks.collect::<Result<_, _>>()?)))
             }
@@ -276,11 +282,11 @@ impl Test {
         };
         let amounts = values.iter().map(|value| {
             let wanted = if is_time {
-                "time: write 2026-01-31T00:00:00Z"
+                "time: use a value such as 2026-01-31T00:00:00Z"
             } else {
                 "number"
             };
-            read_amount(value, is_time).ok_or_else(|| format!("{value:?} is no {wanted}"))
+            read_amount(value, is_time).ok_or_else(|| format!("{value:?} is not a valid {wanted}"))
         });
         Ok(Some(Self::Amount {
             amounts: amounts.collect::<Result<_, _>>()?,

@@ -20,9 +20,9 @@ use crate::model::policy::{Decision, Named, Policy, Principals, Statement};
 /// Why a policy is none.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum PolicyError {
-    #[error("it has {0} bytes, and may have {max}", max = limits::POLICY_BYTES_MAX)]
+    #[error("the document is {0} bytes, which exceeds the limit of {max}", max = limits::POLICY_BYTES_MAX)]
     TooLarge(usize),
-    #[error("it is not the JSON that is expected: {0}")]
+    #[error("malformed document: {0}")]
     Document(String),
     #[error("statement {number}: {why}")]
     Statement {
@@ -37,7 +37,7 @@ pub enum PolicyError {
 struct Document<'a> {
     #[serde(default)]
     version: Version,
-    #[expect(dead_code, reason = "a name that people give it")]
+    #[expect(dead_code, reason = "informational label that does not affect evaluation")]
     id: Option<String>,
     /// One, or a list of them.
     #[serde(borrow)]
@@ -56,7 +56,7 @@ enum Version {
 #[derive(serde::Deserialize)]
 #[serde(deny_unknown_fields, rename_all = "PascalCase")]
 struct StatementDocument<'a> {
-    #[expect(dead_code, reason = "a name that people give it")]
+    #[expect(dead_code, reason = "informational label that does not affect evaluation")]
     sid: Option<String>,
     effect: Decision,
     #[serde(borrow)]
@@ -89,7 +89,7 @@ pub(super) fn parse(text: &str, bucket: Option<&Namespace>) -> Result<Policy, Po
     let document: Document<'_> = object(text).map_err(PolicyError::Document)?;
     // AWS takes them for ordinary text then, which nothing is equal to.
     if document.version == Version::WithoutVariables && text.contains("${") {
-        let why = "it has variables, which need \"Version\": \"2012-10-17\"";
+        let why = "policy variables require \"Version\": \"2012-10-17\"";
         return Err(PolicyError::Document(why.to_owned()));
     }
     let statement = document.statement;
@@ -108,7 +108,9 @@ pub(super) fn parse(text: &str, bucket: Option<&Namespace>) -> Result<Policy, Po
     });
     let statements: Vec<Statement> = statements.collect::<Result<_, _>>()?;
     if statements.is_empty() {
-        return Err(PolicyError::Document("it has no statement".to_owned()));
+        return Err(PolicyError::Document(
+            "at least one statement is required".to_owned(),
+        ));
     }
     Ok(Policy {
         text: text.into(),
@@ -122,12 +124,15 @@ fn parse_statement(document: &RawValue, bucket: Option<&Namespace>) -> Result<St
     let principals = match (document.principal, document.not_principal) {
         (None, None) if bucket.is_none() => None,
         (Some(_), _) | (_, Some(_)) if bucket.is_none() => {
-            return Err("the policy of a key is about whoever has the key: leave out Principal".to_owned());
+            return Err(
+                "an access key policy always applies to the key's holder: remove Principal".to_owned(),
+            );
         }
         // Strangers among them.
         (None, Some(_)) if effect == Decision::Allow => {
             return Err(
-                "with NotPrincipal it would allow everybody else: name those in Principal whom you mean"
+                "Allow with NotPrincipal would grant access to everyone else: list the intended \
+                 principals in Principal"
                     .to_owned(),
             );
         }
@@ -168,7 +173,7 @@ fn one_of<T>(name: &str, named: Option<T>, excluded: Option<T>) -> Result<(T, bo
     match (named, excluded) {
         (Some(named), None) => Ok((named, false)),
         (None, Some(excluded)) => Ok((excluded, true)),
-        _ => Err(format!("it needs either {name} or Not{name}")),
+        _ => Err(format!("specify either {name} or Not{name}")),
     }
 }
 
@@ -177,7 +182,9 @@ fn parse_principals(document: &RawValue, is_excluded: bool) -> Result<Principals
         "\"*\"" => vec!["*".to_owned()],
         text => {
             object::<NamedPrincipals>(text)
-                .map_err(|error| format!("Principal is \"*\", or {{\"AWS\": …}} with keys: {error}"))?
+                .map_err(|error| {
+                    format!("Principal must be \"*\" or {{\"AWS\": …}} with access keys: {error}")
+                })?
                 .aws
                 .0
         }
@@ -185,7 +192,8 @@ fn parse_principals(document: &RawValue, is_excluded: bool) -> Result<Principals
     let named = names.iter().map(|name| {
         parse_principal(name).ok_or_else(|| {
             format!(
-                "{name:?} is no principal: write arn:aws:iam:::user/ID with the id of a key, arn:aws:iam::TENANT:root for all keys of a tenant, or *"
+                "{name:?} is not a valid principal: use arn:aws:iam:::user/ID with an access key \
+                 ID, arn:aws:iam::TENANT:root for all keys of a tenant, or *"
             )
         })
     });
@@ -224,7 +232,8 @@ fn check_resource(name: &str, bucket: Option<&Namespace>) -> Result<(), String> 
         return match rest.map(|rest| rest.chars().next()) {
             Some(None | Some('/' | '*')) => Ok(()),
             _ => Err(format!(
-                "{name:?} is nothing in this bucket: write arn:aws:s3:::{bucket}, or arn:aws:s3:::{bucket}/*"
+                "{name:?} is not a resource in this bucket: use arn:aws:s3:::{bucket} or \
+                 arn:aws:s3:::{bucket}/*"
             )),
         };
     }
@@ -236,14 +245,14 @@ fn check_resource(name: &str, bucket: Option<&Namespace>) -> Result<(), String> 
         return Ok(());
     }
     Err(format!(
-        "{name:?} is no resource: write arn:aws:s3:::BUCKET/KEY, arn:atoll:::NAMESPACE/KEY, or *"
+        "{name:?} is not a valid resource: use arn:aws:s3:::BUCKET/KEY, arn:atoll:::NAMESPACE/KEY, or *"
     ))
 }
 
 /// Serde alone would take a list of the values for an object, too.
 fn object<'a, T: Deserialize<'a>>(text: &'a str) -> Result<T, String> {
     if !text.trim_start().starts_with('{') {
-        return Err("it must be an object".to_owned());
+        return Err("expected an object".to_owned());
     }
     serde_json::from_str(text).map_err(|error| error.to_string())
 }
@@ -256,7 +265,9 @@ impl<'de> Deserialize<'de> for Texts {
         let text = |value: Value| match value {
             Value::String(text) => Ok(text),
             Value::Bool(_) | Value::Number(_) => Ok(value.to_string()),
-            _ => Err(D::Error::custom("a text is expected, or a list of texts")),
+            _ => Err(D::Error::custom(
+                "expected a string or a non-empty list of strings",
+            )),
         };
         match Value::deserialize(deserializer)? {
             Value::Array(values) if !values.is_empty() => {
@@ -295,14 +306,12 @@ impl<'de, T: Deserialize<'de>> Visitor<'de> for EntriesVisitor<T> {
         let mut entries: Vec<(String, T)> = Vec::new();
         while let Some((name, value)) = members.next_entry::<String, T>()? {
             if entries.iter().any(|(known, _)| known.eq_ignore_ascii_case(&name)) {
-                return Err(A::Error::custom(format_args!("{name:?} is given twice")));
+                return Err(A::Error::custom(format_args!("{name:?} is specified twice")));
             }
             entries.push((name, value));
         }
         if entries.is_empty() {
-            return Err(A::Error::custom(
-                "an object without members says nothing: leave it out",
-            ));
+            return Err(A::Error::custom("an empty object has no effect: remove it"));
         }
         Ok(Entries(entries))
     }

@@ -18,23 +18,32 @@ fn is_refused(statement: &str, bucket: Option<&Namespace>, expected: &str) {
 fn what_is_not_known_is_refused_with_what_would_be_right() {
     for (more, expected) in [
         (r#""Conditions": {}"#, "unknown field `Conditions`"),
-        (r#""Condition": {}"#, "leave it out"),
+        (r#""Condition": {}"#, "has no effect: remove it"),
         (r#""Condition": null"#, "null"),
         (r#""Effect": "Deny""#, "duplicate field `Effect`"),
         (r#""NotAction": "a""#, "either Action or NotAction"),
-        (r#""Principal": "*""#, "leave out Principal"),
-        (r#""NotPrincipal": "*""#, "leave out Principal"),
+        (r#""Principal": "*""#, "remove Principal"),
+        (r#""NotPrincipal": "*""#, "remove Principal"),
     ] {
         let end = format!(", {more}}}");
         is_refused(&EVERYTHING.replace('}', &end), None, expected);
     }
     for (condition, expected) in [
-        (r#""StringEqual": {"s3:prefix": "a"}"#, "no operator"),
-        (r#""StringEquals": {"aws:SourceVpc": "a"}"#, "no condition key"),
-        (r#""StringEquals": {"aws:SourceIp": "::1"}"#, "use IpAddress"),
+        (r#""StringEqual": {"s3:prefix": "a"}"#, "unknown operator"),
+        (
+            r#""StringEquals": {"aws:SourceVpc": "a"}"#,
+            "unknown condition key",
+        ),
+        (
+            r#""StringEquals": {"aws:SourceIp": "::1"}"#,
+            "starts with IpAddress",
+        ),
         (r#""StringEquals": {"s3:prefix": "a", "s3:Prefix": "b"}"#, "twice"),
-        (r#""StringEquals": {"s3:prefix": {"a": "b"}}"#, "a text"),
-        (r#""StringEquals": {"s3:prefix": []}"#, "a text"),
+        (
+            r#""StringEquals": {"s3:prefix": {"a": "b"}}"#,
+            "expected a string",
+        ),
+        (r#""StringEquals": {"s3:prefix": []}"#, "expected a string"),
         (r#""StringLike": {"s3:prefix": "${a}"}"#, "unknown variable"),
         (
             r#""StringLike": {"s3:RequestObjectTagKeys": "a"}"#,
@@ -42,12 +51,21 @@ fn what_is_not_known_is_refused_with_what_would_be_right() {
         ),
         (r#""NullIfExists": {"s3:prefix": "true"}"#, "use Null"),
         (r#""Bool": {"aws:SecureTransport": "yes"}"#, "\"false\""),
-        (r#""DateLessThan": {"aws:CurrentTime": "soon"}"#, "is no time"),
-        (r#""NumericEquals": {"s3:max-keys": "a"}"#, "is no number"),
-        (r#""IpAddress": {"aws:SourceIp": "::1/129"}"#, "is no address"),
+        (
+            r#""DateLessThan": {"aws:CurrentTime": "soon"}"#,
+            "is not a valid time",
+        ),
+        (
+            r#""NumericEquals": {"s3:max-keys": "a"}"#,
+            "is not a valid number",
+        ),
+        (
+            r#""IpAddress": {"aws:SourceIp": "::1/129"}"#,
+            "is not an IP address",
+        ),
         (
             r#""StringLike": {"s3:x-amz-copy-source": "/photos/*"}"#,
-            "write BUCKET/KEY",
+            "use BUCKET/KEY",
         ),
     ] {
         let end = format!(r#", "Condition": {{{condition}}}}}"#);
@@ -57,13 +75,17 @@ fn what_is_not_known_is_refused_with_what_would_be_right() {
         (r#", "Resource": "*""#, "", "either Resource or NotResource"),
         ("Allow", "allow", "unknown variant `allow`"),
         ("Allow", "Silent", "unknown variant `Silent`"),
-        (r#"Action": "*""#, r#"Action": "s3:GetObjct""#, "no action"),
-        (r#"Action": "*""#, r#"Action": []"#, "a text"),
-        (r#"Resource": "*""#, r#"Resource": "shop/*""#, "no resource"),
+        (r#"Action": "*""#, r#"Action": "s3:GetObjct""#, "unknown action"),
+        (r#"Action": "*""#, r#"Action": []"#, "expected a string"),
+        (
+            r#"Resource": "*""#,
+            r#"Resource": "shop/*""#,
+            "not a valid resource",
+        ),
         (
             r#"Resource": "*""#,
             r#"Resource": "arn:atoll::a/b:c""#,
-            "no resource",
+            "not a valid resource",
         ),
     ] {
         assert!(EVERYTHING.contains(part), "{part}");
@@ -89,20 +111,20 @@ fn the_policy_of_a_bucket_is_about_this_bucket_and_says_whom_it_means() {
     }
     for (part, other, expected) in [
         (r#""Principal": "*","#, "", "either Principal or NotPrincipal"),
-        ("Principal", "NotPrincipal", "everybody else"),
+        ("Principal", "NotPrincipal", "everyone else"),
         (
             r#"pal": "*""#,
             r#"pal": {"Service": "a"}"#,
             "unknown field `Service`",
         ),
-        (r#"pal": "*""#, r#"pal": {"AWS": "ada"}"#, "no principal"),
+        (r#"pal": "*""#, r#"pal": {"AWS": "ada"}"#, "not a valid principal"),
         (
             r#"pal": "*""#,
             r#"pal": {"AWS": "arn:aws:iam:::root"}"#,
-            "no principal",
+            "not a valid principal",
         ),
-        ("photos/*", "photos2/*", "nothing in this bucket"),
-        ("arn:aws:s3:::photos/*", "*", "nothing in this bucket"),
+        ("photos/*", "photos2/*", "not a resource in this bucket"),
+        ("arn:aws:s3:::photos/*", "*", "not a resource in this bucket"),
     ] {
         assert!(OF_BUCKET.contains(part), "{part}");
         is_refused(&OF_BUCKET.replace(part, other), Some(&photos), expected);
@@ -116,7 +138,7 @@ fn a_document_is_one_object_of_a_known_version() {
     for (text, expected) in [
         ("", "an object"),
         ("[]", "an object"),
-        (r#"{"Statement": []}"#, "no statement"),
+        (r#"{"Statement": []}"#, "at least one statement"),
         (r#"{"Statement": [["a", "Allow"]]}"#, "an object"),
         (
             &one.replace("{\"S", "{\"Version\": \"2020-01-01\", \"S"),
@@ -134,7 +156,10 @@ fn a_document_is_one_object_of_a_known_version() {
             &one.replace("\"*\"}", "\"arn:atoll:::${aws:username}/*\"}"),
             "\"2012-10-17\"",
         ),
-        (&format!("{one}{}", " ".repeat(20 * 1024)), "may have 20480"),
+        (
+            &format!("{one}{}", " ".repeat(20 * 1024)),
+            "exceeds the limit of 20480",
+        ),
     ] {
         let error = Policy::of_key(text).unwrap_err().to_string();
         assert!(error.contains(expected), "{text:.80}: {error}");

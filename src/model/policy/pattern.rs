@@ -30,7 +30,8 @@ impl Pattern {
             let variable = rest.split_once('}').map(|(variable, _)| variable);
             if !matches!(variable, Some("aws:username" | "*" | "?" | "$")) {
                 return Err(format!(
-                    "{text:?} has an unknown variable: use {USERNAME}, or ${{$}} for a dollar"
+                    "{text:?} contains an unknown variable: use {USERNAME}, or ${{$}} for a \
+                     literal dollar sign"
                 ));
             }
         }

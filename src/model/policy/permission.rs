@@ -77,7 +77,7 @@ impl fmt::Display for Permission {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct PermissionSet(u128);
 
-const _: () = assert!(ALL.len() <= 128, "each has a bit");
+const _: () = assert!(ALL.len() <= 128, "every permission needs a bit in PermissionSet");
 
 impl PermissionSet {
     pub(super) const ALL: Self = Self(u128::MAX);
@@ -103,7 +103,7 @@ impl PermissionSet {
                 pattern.matches(lower_case(known), None, &steps)
             };
             if meant == 0 && !ELSEWHERE.split_whitespace().any(is_elsewhere) {
-                return Err(format!("there is no action {name:?}"));
+                return Err(format!("unknown action {name:?}"));
             }
             named |= meant;
         }

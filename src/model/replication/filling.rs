@@ -147,18 +147,19 @@ impl FillingProgress {
     pub fn describe(&self, now: Tick) -> Option<String> {
         let begun = self.begun?;
         let (missing, partitions) = (self.missing, self.partitions);
-        let mut text = format!("{missing} of {partitions} partitions lack data that other regions have");
+        let mut text = format!("{missing} of {partitions} partitions need a resync from other regions");
         if !self.waits_for.is_empty() {
             let names: Vec<String> = self.waits_for.iter().map(ToString::to_string).collect();
             text.push_str("; waiting for ");
             text.push_str(&names.join(" and "));
             text.push_str(
-                ", which may have it: start it or resume the link to it, or start this node with --begin-empty if no region has any data yet",
+                ", which may have the data: start each listed region or resume its link, or \
+                 start this node with --begin-empty if no region has any data yet",
             );
             return Some(text);
         }
         if let Some(source) = self.source {
-            text.push_str("; it comes from ");
+            text.push_str("; resyncing from ");
             text.push_str(source.as_str());
         }
         let ms = now.millis_since(begun.at);
@@ -207,11 +208,15 @@ mod tests {
         assert_eq!(fill(Told::Lacks, Told::Lacks), Filling::Empty);
         assert_eq!(fill(Told::Lacks, Told::Silent), Filling::WaitFor(vec![b]));
         assert_eq!(fill(Told::Silent, Told::Silent), Filling::WaitFor(vec![a, b]));
-        assert_eq!(fill(Told::Silent, has(0)), Filling::Empty, "b has asked a");
+        assert_eq!(
+            fill(Told::Silent, has(0)),
+            Filling::Empty,
+            "b has already queried a"
+        );
         assert_eq!(
             fill(has(0), has(1)),
             Filling::From(a),
-            "what b has comes by its log"
+            "b's changes arrive through log shipping"
         );
         let nobody = super::fill(region("own"), &[]);
         assert_eq!(nobody, Filling::Empty, "there is no other region");
@@ -255,11 +260,11 @@ mod tests {
         progress.bytes = 50 << 20;
         assert_eq!(
             progress.describe(at(3000)).unwrap(),
-            "48 of 64 partitions lack data that other regions have; it comes from eu: 100000 rows and 50 MiB so far, \
-             50000 rows/s, about 6 s left"
+            "48 of 64 partitions need a resync from other regions; resyncing from eu: 100000 \
+             rows and 50 MiB so far, 50000 rows/s, about 6 s left"
         );
         progress.look(0, 64, false, at(9000));
         assert_eq!(progress.describe(at(9000)), None);
-        assert_eq!(progress.rows, 100_000, "for metrics");
+        assert_eq!(progress.rows, 100_000, "the total is retained for metrics");
     }
 }

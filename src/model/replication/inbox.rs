@@ -187,11 +187,14 @@ impl Inbox {
     }
 
     fn remove(&mut self, position: (ReplicaId, Seq)) -> Held {
-        let held = self.held.remove(&position).expect("the caller has just found it");
+        let held = self
+            .held
+            .remove(&position)
+            .expect("the caller passes the position of a buffered commit");
         let load = self
             .loads
             .get_mut(&held.offered.commit.origin.region)
-            .expect("what is held was added to the load");
+            .expect("every buffered commit is counted in its region's load");
         load.commits -= 1;
         load.bytes -= held.size_bytes;
         held

@@ -85,7 +85,7 @@ fn a_commit_waits_for_its_dependencies_and_names_them() {
     assert!(inbox.take_next(&at).is_none());
     assert!(
         inbox.missing(&at, Tick::from_millis(1099), 100).is_empty(),
-        "too early to ask"
+        "too early to request a fetch"
     );
     let missing = inbox.missing(&at, Tick::from_millis(1100), 100);
     let expected = Missing {
@@ -199,10 +199,10 @@ fn a_held_commit_that_came_to_overlap_is_given_out_as_refused() {
         .offer(&vector(&[]), commit("a", 3, 2, &[]), region("a"), NOW)
         .unwrap();
     let Some(Taken::Refused(refusal, source)) = inbox.take_next(&vector(&[("a", 3)])) else {
-        panic!("it overlaps")
+        panic!("the overlapping commit must be rejected")
     };
     assert_eq!(
-        (source, refusal.to_string().contains("used twice")),
+        (source, refusal.to_string().contains("sequence number was reused")),
         (region("a"), true)
     );
     assert!(inbox.is_empty());

@@ -185,7 +185,7 @@ mod tests {
             leads(&[(P, 4), (Q, 6)]),
         ];
         assert_eq!(leader(told.iter(), P), Some(2));
-        assert_eq!(leader(told.iter(), Q), Some(0), "the other one was deposed");
+        assert_eq!(leader(told.iter(), Q), Some(0), "node 2 was deposed");
         assert_eq!(leader(told.iter(), PartitionId(9)), None);
         assert_eq!(
             leader([Leads::nothing()].iter(), P),
@@ -195,7 +195,11 @@ mod tests {
         assert_eq!(leader([Leads::All].iter(), P), Some(0));
         assert_eq!(leader([Leads::All, Leads::All].iter(), P), Some(0));
         let grown = [Leads::All, leads(&[(P, 1)])];
-        assert_eq!(leader(grown.iter(), P), Some(1), "it was the only node once");
+        assert_eq!(
+            leader(grown.iter(), P),
+            Some(1),
+            "node 0 has a stale single-node claim"
+        );
         assert_eq!(leader(grown.iter(), Q), Some(0));
     }
 
@@ -205,7 +209,7 @@ mod tests {
         assert!(!answers.is_complete());
         // It is behind in what it does not lead, and says so of both.
         answers.take(&leads(&[(P, 1)]), [(P, vector(5)), (Q, vector(1))]);
-        assert!(!answers.is_complete(), "nobody who leads the other one");
+        assert!(!answers.is_complete(), "the leader of Q has not responded");
         answers.take(&Leads::nothing(), []);
         assert!(!answers.is_complete());
         answers.take(&leads(&[(Q, 1)]), []);
@@ -244,7 +248,10 @@ mod tests {
         assert!(!watch(&mut losses, 2, limit, 2 * limit - 200));
         assert!(watch(&mut losses, 2, 2 * limit, 2 * limit));
         let now = Tick::from_millis(2 * limit);
-        assert!(!losses.is_lost(Q, Term(2), now), "each partition by itself");
+        assert!(
+            !losses.is_lost(Q, Term(2), now),
+            "partitions are tracked independently"
+        );
         losses.clear(P);
         assert!(!watch(&mut losses, 2, 2 * limit, 3 * limit - 200));
     }

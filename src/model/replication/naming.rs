@@ -55,7 +55,7 @@ pub fn decide(own: ReplicaId, partitions: &[OwnChanges], waited_ms: u64) -> Nami
         && replica > own
     {
         return begin_anew(format!(
-            "{region} knows {replica}, a later incarnation of this region than this disk does"
+            "{region} reports {replica}, a later incarnation of this region than the one on this disk"
         ));
     }
     let mut silent = None;
@@ -64,7 +64,8 @@ pub fn decide(own: ReplicaId, partitions: &[OwnChanges], waited_ms: u64) -> Nami
             match told {
                 Told::Has(vector) if vector.get(&own) > *applied => {
                     return begin_anew(format!(
-                        "{region} has changes of {own} that this disk has lost: they come back from there"
+                        "{region} has changes from {own} that this disk has lost: they will be \
+                         recovered from that region"
                     ));
                 }
                 // Who has nothing of the partition has forgotten what it knew, for good.
@@ -79,7 +80,7 @@ pub fn decide(own: ReplicaId, partitions: &[OwnChanges], waited_ms: u64) -> Nami
         Some(_) if waited_ms < limits::NAMING_TIMEOUT_MS => Naming::Wait,
         Some(_) if mutation::is_on(Mutation::TrustDiskWithoutPeers) => Naming::Keep,
         Some(region) => begin_anew(format!(
-            "{region} does not say whether it has changes of {own} that this disk has lost"
+            "{region} did not report whether it has changes from {own} that this disk has lost"
         )),
     }
 }
@@ -110,13 +111,13 @@ mod tests {
     fn a_region_keeps_its_name_when_all_others_say_that_nothing_is_lost() {
         assert_eq!(decided(5, has(5), has(3), 0), Naming::Keep);
         assert_eq!(decided(5, has(5), Told::Lacks, 0), Naming::Keep);
-        assert_eq!(decide(own(), &[], 0), Naming::Keep, "it has no others");
+        assert_eq!(decide(own(), &[], 0), Naming::Keep, "the region has no peers");
     }
 
     #[test]
     fn a_region_whose_disk_was_set_back_begins_anew_at_once() {
         let found = decided(5, Told::Silent, has(6), 0);
-        assert!(matches!(found, Naming::BeginAnew { why, .. } if why.contains("ap has changes of us@7")));
+        assert!(matches!(found, Naming::BeginAnew { why, .. } if why.contains("ap has changes from us@7")));
     }
 
     #[test]
@@ -151,6 +152,6 @@ mod tests {
         let timeout_ms = limits::NAMING_TIMEOUT_MS;
         assert_eq!(decided(5, has(5), Told::Silent, timeout_ms - 1), Naming::Wait);
         let found = decided(5, has(5), Told::Silent, timeout_ms);
-        assert!(matches!(found, Naming::BeginAnew { why, .. } if why.starts_with("ap does not say")));
+        assert!(matches!(found, Naming::BeginAnew { why, .. } if why.starts_with("ap did not report")));
     }
 }

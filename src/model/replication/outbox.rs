@@ -360,7 +360,11 @@ mod tests {
         outbox.bound(P, dot(5));
         assert_eq!((outbox.watermark(P), next(&outbox)), (&vector(5), 6));
         outbox.bound(P, dot(9));
-        assert_eq!(outbox.watermark(P), &vector(5), "it has not said so of more");
+        assert_eq!(
+            outbox.watermark(P),
+            &vector(5),
+            "clamping must not raise the watermark"
+        );
         outbox.acknowledge(P, &vector(1000));
         outbox.bound(P, dot(0));
         assert!(outbox.watermark(P).is_empty());
@@ -376,10 +380,10 @@ mod tests {
         assert_eq!(
             outbox.waiting(P, "b".parse().unwrap(), &vector(7)),
             0,
-            "others' changes are not this region's"
+            "changes from other regions do not count"
         );
         outbox.acknowledge(P, &vector(9));
-        assert_eq!(next(&outbox), 10, "somebody else has brought the rest");
+        assert_eq!(next(&outbox), 10, "another region supplied the rest");
         outbox.rewind(P, None);
         assert_eq!(next(&outbox), 10);
     }
@@ -426,8 +430,8 @@ mod tests {
     fn what_the_log_lacks_by_old_news_waits_for_the_next_word_of_the_peer() {
         let mut outbox = Outbox::new(2);
         outbox.restart([(P, vector(3))]);
-        assert!(outbox.lacks(P), "it has just said what it has");
-        assert!(!outbox.lacks(P), "once is enough");
+        assert!(outbox.lacks(P), "the watermark is current");
+        assert!(!outbox.lacks(P), "a gap is reported only once");
         outbox.route(P, false);
         outbox.route(P, true);
         assert!(!outbox.lacks(P));
@@ -442,9 +446,9 @@ mod tests {
         let (own, now) = ("a".parse().unwrap(), Tick::default());
         let (mut old, mut new) = (Outbox::new(2), Outbox::new(2));
         assert!(new.route(P, false));
-        assert!(!new.route(P, false), "nothing new");
+        assert!(!new.route(P, false), "the routing is unchanged");
         assert!(!new.may_send(P, now) && new.waiting(P, own, &vector(9)) == 0);
-        assert!(new.may_send(PartitionId(0), now), "of each partition");
+        assert!(new.may_send(PartitionId(0), now), "routing is per partition");
         old.acknowledge(P, &vector(3));
         old.sent(P, dot(7), 4, 100);
         // Both hear by heartbeats what their peers have applied.
@@ -455,7 +459,11 @@ mod tests {
         assert_eq!((next(&new), new.waiting(P, own, &vector(9))), (5, 5));
         // The leadership comes back.
         assert!(old.route(P, true));
-        assert_eq!(next(&old), 4, "from the watermark and not from what was sent");
+        assert_eq!(
+            next(&old),
+            4,
+            "shipping resumes from the watermark, not the send position"
+        );
     }
 
     #[test]
@@ -506,7 +514,7 @@ mod tests {
         assert_eq!(
             waiting(&outbox),
             0,
-            "what others have is not sent alone for its sake"
+            "a blocked partition must not trigger early batches for other partitions"
         );
         outbox.acknowledge(P, &vector(3));
         assert!(outbox.may_send(P, now) && waiting(&outbox) > 0);

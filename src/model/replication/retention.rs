@@ -167,7 +167,7 @@ mod tests {
         assert_eq!(
             cut.first_index,
             LogIndex(3),
-            "two entries of 10 bytes make up for 15"
+            "freeing 15 bytes takes two 10-byte entries"
         );
     }
 

@@ -151,8 +151,12 @@ mod tests {
     #[test]
     fn whoever_has_a_queue_before_it_waits_until_that_has_come() {
         assert_eq!(stuck_at(1000, 100), Some(10));
-        assert_eq!(stuck_at(10, 100), Some(4), "others overtake it");
-        assert_eq!(stuck_at(1000, 0), Some(4), "the queue does not move");
+        assert_eq!(
+            stuck_at(10, 100),
+            Some(4),
+            "later changes overtook the missing changes"
+        );
+        assert_eq!(stuck_at(1000, 0), Some(4), "the backlog is not draining");
     }
 
     #[test]

@@ -256,7 +256,8 @@ pub enum WriteRefusal {
     CounterOverflow(#[from] CounterOverflow),
     /// A register has too many siblings.
     #[error(
-        "the register has {count} siblings, the most that are kept: read them and write back with Atoll-Context"
+        "the register has reached the limit of {count} siblings: read them and write back a \
+         merged value with Atoll-Context"
     )]
     TooManySiblings {
         /// How many.
@@ -272,7 +273,7 @@ pub enum WriteRefusal {
 
 /// Why a transaction was not made: one of its writes was refused, and so all of them.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error, Serialize, Deserialize)]
-#[error("operation {position} was refused, and so the whole batch: {refusal}")]
+#[error("the batch was rejected because operation {position} failed: {refusal}")]
 pub struct BatchRefusal {
     /// Which of its writes, counted from 0.
     pub position: usize,
@@ -282,8 +283,8 @@ pub struct BatchRefusal {
 
 fn current_text(tag: Option<&str>) -> String {
     match tag {
-        Some(tag) => format!("what it is about has the entity tag \"{tag}\""),
-        None => "what it is about does not exist".to_owned(),
+        Some(tag) => format!("the target has the entity tag \"{tag}\""),
+        None => "the target does not exist".to_owned(),
     }
 }
 

@@ -35,7 +35,7 @@ fn all_replicas_hold_the_same(world: &World) {
     assert_eq!(
         first.digest,
         first.scanned_digest(),
-        "the digest is that of a full scan"
+        "the incremental digest must match a full scan"
     );
     for other in &world.replicas[1..] {
         assert_eq!(
@@ -109,7 +109,7 @@ fn specified_versions(world: &World, events: &[Event<'_>]) -> Vec<(Version, Dot)
     let highest = events.iter().map(|e| (e.version, e.dot)).max();
     let stays = |event: &&Event<'_>| {
         let Delta::Register { policy, .. } = event.delta else {
-            panic!("not a register's")
+            panic!("expected a register delta")
         };
         let is_shown = *policy != ConflictPolicy::Lww || Some((event.version, event.dot)) == highest;
         is_shown && !events.iter().any(|later| replaces(world, later, event))
@@ -129,7 +129,7 @@ fn replaces(world: &World, later: &Event<'_>, earlier: &Event<'_>) -> bool {
             replaces: Replaces::Exactly(dots),
             ..
         } => dots.contains(&earlier.dot),
-        _ => panic!("not a register's"),
+        _ => panic!("expected a register delta"),
     };
     names && world.sees(later, earlier)
 }
@@ -219,7 +219,7 @@ fn rows_are_what_the_definition_says(world: &World) {
             None => {
                 let record_type = id.record.record_type;
                 let stays = matches!(record_type, RecordType::Register | RecordType::Counter);
-                assert!(!stays, "registers and counters stay: {id:?}");
+                assert!(!stays, "register and counter rows are never removed: {id:?}");
                 !specified_parts(world, &events).is_empty()
             }
         };
@@ -275,7 +275,7 @@ fn no_acknowledged_write_is_silently_gone(world: &World) {
         let repeated = others.any(|other| written(other.delta) == written(event.delta));
         assert!(
             shown || superseded || recorded || repeated,
-            "{:?} is gone",
+            "{:?} was silently lost",
             write.version
         );
     }

@@ -31,7 +31,10 @@ const TAG_DIGITS: usize = 32;
 
 /// An addition would take a replica's totals over what 64 bits hold.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error, Serialize, Deserialize)]
-#[error("the counter's total of additions in this region would pass 2^64; start a counter with another key")]
+#[error(
+    "the counter's cumulative additions in this region would reach 2^64; use a counter with a \
+     different key"
+)]
 pub struct CounterOverflow;
 
 impl CounterRow {
@@ -251,7 +254,7 @@ mod tests {
     #[test]
     fn every_change_gives_another_tag_and_a_value_that_comes_back_does_not_give_its_tag_back() {
         let mut row = CounterRow::default();
-        assert_eq!(row.entity_tag(), None, "it is not there");
+        assert_eq!(row.entity_tag(), None, "the counter does not exist yet");
         let mut tags = Vec::new();
         for (region, amount) in [("a", 10), ("a", -10), ("b", 10), ("b", -10), ("ab", 1)] {
             add(&mut row, region, amount);
@@ -259,7 +262,7 @@ mod tests {
         }
         let floors = row.floors_for_reset();
         row.merge_floors(&floors);
-        assert_eq!(row.entity_tag(), None, "it is gone");
+        assert_eq!(row.entity_tag(), None, "the counter was reset");
         add(&mut row, "a", 10);
         tags.push(row.entity_tag().unwrap());
         tags.sort_unstable();

@@ -276,7 +276,7 @@ mod tests {
     fn bytes(value: LostValue) -> Bytes {
         match value {
             LostValue::Bytes(bytes) => bytes,
-            LostValue::Object(value) => panic!("{value:?} is no field's"),
+            LostValue::Object(value) => panic!("expected a field value, got {value:?}"),
         }
     }
 
@@ -292,7 +292,7 @@ mod tests {
     #[test]
     fn the_ledger_gets_the_value_that_a_put_hides_or_the_put_itself() {
         let mut row = FieldRow::default();
-        assert_eq!(put(&mut row, "b", 5, &[]), None, "nothing was there");
+        assert_eq!(put(&mut row, "b", 5, &[]), None, "the row was empty");
         assert_eq!(
             put(&mut row, "a", 5, &[]),
             hidden("a", 5),
@@ -301,12 +301,12 @@ mod tests {
         assert_eq!(
             put(&mut row, "c", 4, &[]),
             hidden("c", 4),
-            "an older stamp is not shown"
+            "a write with an older timestamp is hidden"
         );
         assert_eq!(
             put(&mut row, "d", 9, &[]),
             hidden("b", 5),
-            "a later one hides what was shown"
+            "a write with a newer timestamp hides the visible value"
         );
         let all = [dot("a", 5), dot("b", 5), dot("c", 4), dot("d", 9)];
         assert_eq!(put(&mut row, "e", 10, &all), None, "nothing concurrent remains");
@@ -331,7 +331,7 @@ mod tests {
         assert_eq!(
             put("b", 4, b"1"),
             (None, 2, first.clone()),
-            "the same is shown as before"
+            "the visible value is unchanged"
         );
         let (lost, count, second) = put("c", 6, b"1");
         assert_eq!((lost, count), (None, 3));

@@ -124,7 +124,7 @@ mod tests {
         let (id, _) = joined.tables.rows.first_key_value()?;
         match joined.row(id) {
             Some(Row::Flag(row)) => Some(row.is_enabled()),
-            other => panic!("{other:?} is no flag"),
+            other => panic!("expected a flag, got {other:?}"),
         }
     }
 

@@ -137,7 +137,7 @@ impl Replica {
     }
 
     fn apply(&mut self, bytes: &[u8]) {
-        let commit = values::decode_commit(bytes).expect("what was encoded is accepted");
+        let commit = values::decode_commit(bytes).expect("an encoded commit must decode");
         self.clock.observe(commit.last_hlc());
         let mut workspace = Workspace::new(&self.tables);
         workspace.apply(&commit).unwrap();
@@ -145,7 +145,7 @@ impl Replica {
         self.store(overlay);
         self.state
             .advance(&commit, bytes.len() as u64)
-            .expect("the inbox gives out what comes next");
+            .expect("the inbox yields commits in causal order");
     }
 
     /// Another replica with the same rows.
@@ -199,7 +199,11 @@ impl Replica {
             self.state.advance(commit, 0).expect("a local commit is next");
         }
         let overlay = replay.into_overlay();
-        assert_eq!(prepared, effects(&overlay), "a replay does what was prepared");
+        assert_eq!(
+            prepared,
+            effects(&overlay),
+            "replaying the commit must reproduce the prepared changes"
+        );
         self.store(overlay);
         (answers, commit)
     }
@@ -307,7 +311,7 @@ impl World {
             }
             assert!(
                 self.replicas[target].inbox.is_empty(),
-                "everything could be applied"
+                "all commits must be applied"
             );
         }
     }
@@ -318,7 +322,7 @@ impl World {
         for commit in order.iter().flat_map(|commit| [*commit, *commit]) {
             deliver(&mut observer, &self.commits, commit, self.now_ms);
         }
-        assert!(observer.inbox.is_empty(), "everything could be applied");
+        assert!(observer.inbox.is_empty(), "all commits must be applied");
         observer
     }
 

@@ -310,7 +310,7 @@ fn name_bytes(id: &RowId) -> u64 {
 
 /// A change does not fit the row it is meant for. Only a peer that breaks the protocol, or corruption, causes it.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("a change of a {} does not fit a record of another type", .0.name())]
+#[error("cannot apply a change of type {} to a record of another type", .0.name())]
 pub struct TypeMismatch(pub RecordType);
 
 /// Merges one change into a row. None means that there is no row.

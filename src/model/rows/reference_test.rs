@@ -251,7 +251,7 @@ impl Beside {
                     Some(Row::Field(row)) => values(&row, Bytes::clone),
                     Some(Row::Object(row)) => values(&row, text),
                     Some(Row::Upload(row)) => values(&row, text),
-                    other => panic!("{id:?} is no field: {other:?}"),
+                    other => panic!("{id:?} is not a field row: {other:?}"),
                 };
                 (id.sub_key.as_ref().unwrap().to_string(), values)
             })

@@ -299,7 +299,7 @@ impl Preparation {
         }
         let mut id = request
             .row()
-            .expect("the surface refuses preconditions on several parts");
+            .expect("the API layer rejects preconditions on multiple parts");
         // A precondition on a part applies to the upload that the part belongs to.
         if id.record.record_type == RecordType::Upload
             && let Some((upload, _)) = id.sub_key.as_ref().and_then(parse_upload_part)
@@ -351,7 +351,10 @@ impl Preparation {
         let record = request.record();
         let (mut added, mut removed, mut version) = (0, 0, None);
         for delta in deltas {
-            let part = delta.part().expect("such records change by their parts").clone();
+            let part = delta
+                .part()
+                .expect("every delta of a multi-row record has a part")
+                .clone();
             let id = record.clone().sub_row(part);
             let is_there = workspace.row(&id).map_err(ApplyError::Source)?.is_some();
             if delta.is_removal() {

@@ -351,7 +351,7 @@ impl MultiRaft {
             .iter()
             .map(|(member, role)| format!("{member} ({role})"))
             .collect();
-        tracing::info!(%region, "the region has the nodes {}", listed.join(", "));
+        tracing::info!(%region, "region membership: {}", listed.join(", "));
         let partitions = self.context.identity.partitions;
         let plan = Plan::new(partitions, self.factor, members, &zones(&self.nodes));
         state.own_copies = copies::copies_of(&plan, self.own, partitions);
@@ -380,7 +380,7 @@ impl MultiRaft {
                 Some(epoch)
             }
             None => {
-                tracing::debug!(%region, %partition, term = status.term, "this node does not lead the partition any more");
+                tracing::debug!(%region, %partition, term = status.term, "this node no longer leads the partition");
                 status.leader.filter(|leader| leader.leader != self.own)
             }
         };

@@ -23,11 +23,13 @@ impl MultiRaft {
         match (self.disk_hangs.swap(hangs, Ordering::Relaxed), hangs) {
             (false, true) => {
                 let waits_ms = delay.batch_ms;
-                tracing::warn!(%region, waits_ms, "the disk of this node hangs: until it goes on, this node leads nothing that others can lead; look at the disk");
+                tracing::warn!(%region, waits_ms, "the disk is stalled: until it recovers, this node gives up leadership \
+                     wherever another node can lead; check the disk");
             }
             (true, false) => {
                 let calm_ms = limits::DISK_CALM_MS;
-                tracing::info!(%region, calm_ms, "the disk of this node goes on; after calm_ms without another such time the node leads its share again");
+                tracing::info!(%region, calm_ms, "the disk has recovered; this node resumes its share of leadership after a \
+                     stabilization period without further stalls");
             }
             (false, false) | (true, true) => {}
         }

@@ -142,7 +142,7 @@ impl Shipper {
         if !self.outbox.has_room() {
             return Ok(Shipped::NoRoom);
         }
-        let lanes = u16::try_from(session.lanes.len()).expect("lanes are counted in a byte");
+        let lanes = u16::try_from(session.lanes.len()).expect("the lane count fits in a u8");
         let first = self.next_lane % lanes;
         let mut outcome = Shipped::NothingDue;
         for offset in 0..lanes {
@@ -171,7 +171,7 @@ impl Shipper {
             return Ok(Shipped::NoRoom);
         }
         let (count, turn) = (self.context.identity.partitions.get(), self.next_turn);
-        let lanes = u16::try_from(session.lanes.len()).expect("lanes are counted in a byte");
+        let lanes = u16::try_from(session.lanes.len()).expect("the lane count fits in a u8");
         let partitions = shipping::of_lane(lane, lanes, count, turn);
         let collecting = shipping::collect(&self.context, &mut self.outbox, partitions, now, RETRY);
         let collected = collecting.await?;
@@ -275,11 +275,11 @@ impl Shipper {
             RewindReason::Storage => Hold::Until(now.plus(RETRY)),
             RewindReason::Clock => {
                 if !self.link.is_quarantined(now) {
-                    tracing::warn!(own = %self.context.identity.region, %peer, %partition, %detail, "link quarantined: the peer refuses this region's stamps");
+                    tracing::warn!(own = %self.context.identity.region, %peer, %partition, %detail, "link quarantined: the peer rejects this region's timestamps");
                 }
                 self.link.quarantine(
                     now.plus(QUARANTINE),
-                    format!("{peer} refuses this region's commits: {detail}"),
+                    format!("{peer} rejects this region's commits: {detail}"),
                 );
                 Hold::Until(now.plus(RETRY))
             }
@@ -288,7 +288,8 @@ impl Shipper {
                 Hold::NotLeader
             }
             RewindReason::Poison => {
-                tracing::error!(own = %self.context.identity.region, %peer, %partition, %detail, "the peer cannot apply a commit: this partition's lane stops, the others go on");
+                tracing::error!(own = %self.context.identity.region, %peer, %partition, %detail, "the peer failed to apply a commit: replication of this partition stops; \
+                     other partitions continue");
                 self.link.note_error(
                     format!("{peer} has stopped partition {partition}: {detail}"),
                     false,

@@ -133,17 +133,25 @@ async fn commits_go_from_the_leader_here_to_the_leader_there() {
     first.leads(&[(P, 1), (Q, 1)]);
     moved(&first, &second);
     node.write(P, own(1..=2));
-    assert_eq!(first.shipped().await, [], "it is for the leader here");
+    assert_eq!(first.shipped().await, [], "only the local leader ships commits");
     node.lead(P, 1, 0);
     node.write(P, own(3..=3));
     node.write(Q, own(1..=1));
-    assert_eq!(first.shipped().await, of_p(1..=3), "whoever had made them");
+    assert_eq!(
+        first.shipped().await,
+        of_p(1..=3),
+        "a leader also ships its predecessor's commits"
+    );
     assert_eq!(second.shipped().await, []);
     // The first one has applied two of them in its region, and acknowledged nothing when it was deposed.
     second.tell(ShipperMessage::PeerAdvanced(vec![(P, vector(&[dot("us", 2)]))]));
     second.leads(&[(P, 2)]);
     moved(&first, &second);
-    assert_eq!(second.shipped().await, of_p(3..=3), "from what its region has");
+    assert_eq!(
+        second.shipped().await,
+        of_p(3..=3),
+        "shipping resumes from the peer region's vector"
+    );
     node.write(P, own(4..=4));
     assert_eq!(
         (first.shipped().await, second.shipped().await),
@@ -176,7 +184,11 @@ async fn others_have_their_turn_between_the_batches_of_a_backlog() {
             tokio::task::yield_now().await;
         }
     }
-    assert_eq!(link.lane.len(), 1, "the first of three");
+    assert_eq!(
+        link.lane.len(),
+        1,
+        "only the first of three batches should be sent"
+    );
     assert_eq!(link.shipped().await, of_p(1..=300));
 }
 
@@ -223,13 +235,16 @@ async fn a_new_leader_asks_before_it_takes_a_log_that_was_cut_by_its_predecessor
     link.leads(&[(P, 1)]);
     link.tell(ShipperMessage::LeadersChanged);
     node.write(P, own(1..=4));
-    assert_eq!(link.shipped().await, [], "another node leads here");
+    assert_eq!(link.shipped().await, [], "this node is not the leader");
     // Only that one has heard so far that the peer has three of them.
     node.cut_log(P, LogIndex(4), vector(&[dot("us", 3)]));
     node.lead(P, 2, 0);
     link.tell(ShipperMessage::LeadersChanged);
     assert_eq!(link.shipped().await, []);
-    assert!(!link.region.needs_resync(), "nobody knows yet");
+    assert!(
+        !link.region.needs_resync(),
+        "the peer's current vector is not known yet"
+    );
     link.tell(ShipperMessage::PeerAdvanced(vec![(P, vector(&[dot("us", 3)]))]));
     assert_eq!(link.shipped().await, of_p(4..=4));
     assert!(!link.region.needs_resync());
@@ -249,7 +264,7 @@ async fn a_link_that_is_down_does_not_show_what_its_last_connection_lacked() {
     assert_eq!(link.shipped().await, []);
     assert!(
         link.region.needs_resync(),
-        "it has said again that it has nothing"
+        "the peer confirmed that its vector is empty"
     );
     link.tell(ShipperMessage::Disconnected);
     link.tell(ShipperMessage::PeerAdvanced(Vec::new()));
@@ -312,7 +327,7 @@ async fn heartbeats_tell_what_is_led_when_it_is_new_and_promise_what_the_others_
 async fn a_node_that_can_promise_nothing_new_does_not_try_all_the_time() {
     let node = TestNode::start(3, &[("eu", 1)]).await;
     let mut link = Shipping::start(&node, "eu-1", Vec::new()).await;
-    assert!(link.heartbeat().await.is_some(), "the first");
+    assert!(link.heartbeat().await.is_some(), "expected the initial heartbeat");
     node.lead(P, 1, 5);
     node.context.partitions.note_own_stamp(Hlc(9));
     node.context.partitions.announce(P);

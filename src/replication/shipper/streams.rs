@@ -52,7 +52,7 @@ pub(in crate::replication) async fn carry(
         vectors,
     }));
     let ended = carrying.next().await;
-    ended.expect("the control stream is one of them")
+    ended.expect("the set includes the control stream")
 }
 
 async fn run(

@@ -54,7 +54,7 @@ pub(in crate::storage) fn check_chunks(
         let (found, recorded) = (of(&found), of(&recorded));
         if found != recorded {
             findings.push(format!(
-                "segment {}: {} chunks of {} bytes are in it, {} of {} bytes are recorded",
+                "segment {}: found {} chunks of {} bytes, but {} chunks of {} bytes are recorded",
                 number.0, found.0, found.1, recorded.0, recorded.1
             ));
         }

@@ -82,7 +82,7 @@ impl Lab for FileLab {
     /// The index loses all that was not synced.
     fn reopen(&mut self) {
         let chunks = self.chunks.take().and_then(Arc::into_inner);
-        drop(chunks.expect("nobody else has the store"));
+        drop(chunks.expect("the store has no other references"));
         self.store.crash(0);
         self.open();
     }
@@ -109,7 +109,10 @@ async fn reads_that_nobody_polls_keep_no_place_from_others() {
         let _ = read.now_or_never();
     }
     let read = timeout(Duration::from_secs(30), chunks.get(id)).await;
-    assert_eq!(read.expect("there is a place").unwrap(), Some(bytes));
+    assert_eq!(
+        read.expect("a read permit should be available").unwrap(),
+        Some(bytes)
+    );
 }
 
 #[tokio::test]
@@ -185,7 +188,7 @@ async fn a_process_may_die_before_any_write_of_the_index_and_lose_any_end_of_it(
             drop(chunks);
             assert_eq!(findings(data.path(), &inner), [""; 0], "after {writes} writes");
             if lived.is_ok() {
-                assert!(writes > 20, "there are more places to die at than {writes}");
+                assert!(writes > 20, "expected more than {writes} crash points");
                 break;
             }
         }
@@ -258,7 +261,11 @@ async fn segments_with_lost_chunks_keep_no_others_from_giving_back_room() {
     ids.retain(|id| !kept.contains(id));
     chunks.remove(&ids, Duration::ZERO, unused()).await.unwrap();
     kept[..lost].iter().for_each(|id| lab.damage(id));
-    assert_eq!(chunks.compact().await.unwrap(), 0, "what is damaged is found");
+    assert_eq!(
+        chunks.compact().await.unwrap(),
+        0,
+        "the first pass only detects the corruption"
+    );
     assert!(chunks.compact().await.unwrap() > 0);
 }
 
@@ -294,9 +301,9 @@ async fn what_is_damaged_or_counted_wrong_is_named() {
     set.delete(Family::Chunks, &keys::segment(SegmentNumber(1)));
     lab.store.write(&[set], Durability::Synced).unwrap();
     let found = findings(lab.data.path(), &lab.store);
-    assert!(found[0].contains(&format!("chunk {id} is damaged")), "{found:?}");
+    assert!(found[0].contains(&format!("chunk {id} is corrupt")), "{found:?}");
     assert!(
-        found[1].contains("segment 1: 1 chunks of 100 bytes are in it, 0 of 0"),
+        found[1].contains("segment 1: found 1 chunks of 100 bytes, but 0 chunks of 0"),
         "{found:?}"
     );
 }

@@ -165,7 +165,10 @@ async fn pages_go_over_all_chunks(lab: &mut dyn Lab) {
             break;
         }
     }
-    assert!(listed.iter().eq(&ids), "each once, in order");
+    assert!(
+        listed.iter().eq(&ids),
+        "each chunk should be listed once, in order"
+    );
     let mut pages = 0;
     loop {
         let page = chunks.verify_some(after, 1000).await.unwrap();
@@ -236,7 +239,10 @@ impl Race {
             drop(pin);
             tokio::task::yield_now().await;
             let found = self.chunks.get(id).await.unwrap();
-            assert!(found == Some(bytes), "{id} is gone in round {round} of {client}");
+            assert!(
+                found == Some(bytes),
+                "{id} is missing in round {round} of client {client}"
+            );
             self.forget(&id);
             if self.removed.load(Ordering::SeqCst) >= RACE_REMOVALS {
                 break;

@@ -55,7 +55,7 @@ impl State {
             return Ok(Some(stored.bytes.clone()));
         }
         stored.damage = Damage::Known;
-        let detail = "by a fault".to_owned();
+        let detail = "injected fault".to_owned();
         Err(ChunkError::Damaged { id, detail })
     }
 }

@@ -116,7 +116,7 @@ impl FileChunks {
             && thread.thread().id() != std::thread::current().id()
             && thread.join().is_err()
         {
-            tracing::error!("the thread that writes chunks panicked; those that waited were not stored");
+            tracing::error!("the chunk writer thread panicked; queued chunks were not stored");
         }
     }
 
@@ -153,9 +153,12 @@ impl FileChunks {
         bytes: Bytes,
         moved_from: Option<ChunkPlace>,
     ) -> Result<(), ChunkError> {
-        assert!(bytes.len() <= limits::CHUNK_BYTES_MAX, "no chunk is that long");
+        assert!(
+            bytes.len() <= limits::CHUNK_BYTES_MAX,
+            "the chunk exceeds the maximum size"
+        );
         let places = bytes.len().max(limits::CHUNK_QUEUE_BYTES_MIN);
-        let places = u32::try_from(places).expect("chunks have a megabyte at most");
+        let places = u32::try_from(places).expect("a chunk is at most one megabyte");
         let room = Arc::clone(&self.room).acquire_many_owned(places).await;
         let (done, written) = oneshot::channel();
         self.queue.put(Put {
@@ -163,7 +166,7 @@ impl FileChunks {
             bytes,
             moved_from,
             done,
-            _room: room.expect("it is never closed"),
+            _room: room.expect("the semaphore is never closed"),
         })?;
         Ok(written.await.unwrap_or(Err(StoreError::Closed))?)
     }

@@ -201,7 +201,7 @@ mod tests {
     fn next(queue: &Queue) -> usize {
         match queue.wait() {
             Some(Turn::Puts(puts)) => puts.len(),
-            Some(Turn::Task(_)) => panic!("nobody has added a task"),
+            Some(Turn::Task(_)) => panic!("no task was queued"),
             None => 0,
         }
     }
@@ -239,7 +239,7 @@ mod tests {
         put(&queue, 1);
         assert!(queue.waiting.lock().is_gathering());
         put(&queue, 1);
-        assert_eq!(next(&queue), 3, "all are there who were expected");
+        assert_eq!(next(&queue), 3, "all expected puts have arrived");
     }
 
     #[test]
@@ -247,7 +247,7 @@ mod tests {
         let queue = Queue::new();
         queue.expect_again(4, Duration::ZERO);
         put(&queue, 1);
-        assert_eq!(next(&queue), 1, "the time is over");
+        assert_eq!(next(&queue), 1, "the deadline has passed");
         for _ in 0..HASTY_BATCHES {
             queue.expect_again(4, Duration::ZERO);
             assert_eq!(queue.waiting.lock().expected, 0);

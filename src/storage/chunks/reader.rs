@@ -108,7 +108,7 @@ impl Reader {
                 self.damaged.lock().remove(&(place.segment, place.offset));
                 Ok(bytes)
             }
-            Ok(None) => Err(self.found_damage(id, place, "its checksum is wrong")),
+            Ok(None) => Err(self.found_damage(id, place, "checksum mismatch")),
             Err(error) => Err(self.found_damage(id, place, &error.to_string())),
         }
     }

@@ -26,7 +26,7 @@ pub(super) fn open(folder: &Path, store: Arc<dyn Store>) -> Result<Opened, Store
     let (known, files) = (index.segments(), segment::numbers(folder).map_err(failed)?);
     for missing in known.keys().filter(|number| !files.contains(*number)) {
         let file = segment::path(folder, *missing);
-        tracing::error!(file = %file.display(), "a file with chunks of objects is missing");
+        tracing::error!(file = %file.display(), "a chunk segment file is missing");
     }
     let last = known.keys().next_back().copied();
     let mut open = None;
@@ -54,7 +54,7 @@ fn complete(index: &Index, folder: &Path, number: SegmentNumber) -> Result<Optio
     let file = File::open(&path).map_err(failed)?;
     if !segment::has_header(&file, number).map_err(failed)? {
         // Mostly one that was being made. Another one takes its place.
-        tracing::warn!(file = %path.display(), "a file for chunks of objects has no header; nothing is added to it");
+        tracing::warn!(file = %path.display(), "a chunk segment file has no valid header; it will not be appended to");
         return Ok(None);
     }
     let known = index.segments().get(&number).copied().unwrap_or_default();
@@ -77,7 +77,7 @@ fn complete(index: &Index, folder: &Path, number: SegmentNumber) -> Result<Optio
     if bytes > 0 {
         tracing::warn!(
             file = %path.display(), bytes,
-            "chunks that were being written at the crash are cut off: nobody was told that they are stored"
+            "truncating chunks that were partially written before a crash; they were never acknowledged"
         );
     }
     OpenSegment::open(folder, number, end).map(Some).map_err(failed)

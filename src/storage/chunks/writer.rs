@@ -94,7 +94,7 @@ impl Writer {
         }
         self.begin_segment_if_full()?;
         let now = self.clock.now();
-        let segment = self.segment.as_mut().expect("there is one by now");
+        let segment = self.segment.as_mut().expect("a segment was opened above");
         let (mut changes, mut records) = (self.reader.index.change(), Vec::new());
         let mut end = segment.end();
         for put in puts {
@@ -216,7 +216,7 @@ fn header_of(
     reader: &Reader,
     now: WallTime,
 ) -> Result<Option<RecordHeader>, StoreError> {
-    let len = u32::try_from(put.bytes.len()).expect("chunks have a megabyte at most");
+    let len = u32::try_from(put.bytes.len()).expect("chunks are at most one megabyte");
     let place = changes.place(&put.id)?;
     let header = |put_at: WallTime, len: Option<u32>| {
         Some(RecordHeader {

@@ -173,7 +173,7 @@ pub fn finish_drops(store: &dyn Store, count: PartitionCount) -> Result<(), Snap
         let Some(mark) = read_drop(store, partition)?.filter(|mark| mark.is_under_way) else {
             continue;
         };
-        tracing::info!(%partition, "removing the rest of a copy that this node has given up");
+        tracing::info!(%partition, "resuming the interrupted removal of a dropped replica");
         let mut dropping = Dropping::go_on(partition, mark.last);
         while let Some((set, durability)) = dropping.step(store)? {
             store.write(&[set], durability)?;

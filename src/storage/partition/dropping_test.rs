@@ -78,8 +78,8 @@ fn check_gone(store: &dyn Store, others_before: &Keys) {
     let mut left = parts_of(store).0;
     // But that this node does not know whether there is anything to have.
     left.remove(&(Family::Meta, meta::filled(PARTITION).to_vec().into()));
-    assert!(left.is_empty(), "something of the copy is left");
-    assert!(others(store) == *others_before, "something else has changed");
+    assert!(left.is_empty(), "replica data was left behind");
+    assert!(others(store) == *others_before, "unrelated keys changed");
     let left = read_drop(store, PARTITION).unwrap();
     let last = Some(id(3, 29));
     assert_eq!(

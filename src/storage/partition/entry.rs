@@ -189,7 +189,7 @@ impl<'a> EntryBuilder<'a> {
     ) -> Result<(), EntryError> {
         assert!(
             hlc > self.state.last_hlc,
-            "invariant 4: stamps of a partition grow"
+            "invariant 4: timestamps must increase within a partition"
         );
         let mut preparation = Preparation::begin(origin, &self.state.vector, hlc, now);
         for transaction in transactions {

@@ -53,7 +53,7 @@ impl From<EntryError> for SnapshotError {
     fn from(error: EntryError) -> Self {
         match error {
             EntryError::Apply(ApplyError::Source(error)) => error.into(),
-            error => DecodeError::new("a row of another region", error.to_string()).into(),
+            error => DecodeError::new("a row from another region", error.to_string()).into(),
         }
     }
 }
@@ -211,7 +211,7 @@ pub(super) fn finish_join(store: &dyn Store, partition: PartitionId) -> Result<(
     let Some(join) = read_value(store, Family::Staging, &mark, decode_join)? else {
         return Ok(());
     };
-    tracing::info!(%partition, "finishing to join the rows of another region");
+    tracing::info!(%partition, "resuming an interrupted join of rows from another region");
     join_staged(store, partition, &join)
 }
 
@@ -338,7 +338,7 @@ impl<'a> Pairs<'a> {
             None
         };
         let key = stored.as_ref().or(staged.as_ref()).map(|(key, _)| key.clone());
-        let key = key.expect("one of both sides has the least key");
+        let key = key.expect("at least one side has a row");
         Ok(Some((
             key,
             stored.map(|(_, row)| row),

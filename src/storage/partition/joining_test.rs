@@ -107,11 +107,11 @@ fn a_crash_at_any_write_leaves_all_or_is_finished_before_the_partition_is_read()
         let before = vector(target.as_ref());
         let stopping = StoppingStore::after(writes, Arc::clone(&target));
         if join(&regions.source, &stopping).is_ok() {
-            assert!(writes > 6, "chunks and rows took several writes");
+            assert!(writes > 6, "staging and joining should take several writes");
             check(&regions, target.as_ref());
             return;
         }
-        assert_eq!(vector(target.as_ref()), before, "the vector moves last");
+        assert_eq!(vector(target.as_ref()), before, "the vector must be updated last");
         finish_installs(target.as_ref(), place().count).unwrap();
         if vector(target.as_ref()) == before {
             join(&regions.source, &target).unwrap();

@@ -30,7 +30,7 @@ const REPLAY_ENTRIES_MAX: usize = 256;
 pub enum LoadError {
     #[error(transparent)]
     Read(#[from] ReadError),
-    #[error("the installation of a snapshot could not be finished")]
+    #[error("snapshot installation could not be completed")]
     Install(#[from] SnapshotError),
     #[error("its log could not be replayed")]
     Replay(#[from] EntryError),

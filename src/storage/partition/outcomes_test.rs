@@ -81,7 +81,7 @@ impl Partition {
             partition: PARTITION,
         };
         let [counted, own] = Outcomes::new(&rows).tallies(&scope("a")).unwrap();
-        assert_eq!(counted, own, "nobody else has written");
+        assert_eq!(counted, own, "only one namespace has records");
         let mut found = IdempotencyTally::default();
         for (range, counts) in [
             (OutcomeKey::range(PARTITION), true),
@@ -147,7 +147,7 @@ fn a_repeat_in_the_same_entry_and_in_a_later_one_is_told_the_first_outcome() {
     assert_eq!(values, [(3, false), (3, true), (4, false)]);
     let (results, mutations) = partition.submit(at(2), &[add("a", 3, 1)]);
     assert_eq!(value(&results[0]), (3, true));
-    assert_eq!(mutations, 0, "a repeat writes nothing");
+    assert_eq!(mutations, 0, "a retry must not write anything");
     let (counted, found) = partition.tallies();
     assert_eq!((counted, counted.records), (found, 2));
 }
@@ -168,15 +168,19 @@ fn an_outcome_counts_until_it_is_swept_away() {
     partition.submit(at(10), &[add("a", 1, 1), add("b", 1, 2)]);
     partition.submit(at(20), &[add("c", 1, 3)]);
     let (results, _) = partition.submit(at(DAY + 10), &[add("a", 1, 1)]);
-    assert_eq!(value(&results[0]), (1, true), "this clock may be wrong");
-    assert_eq!(partition.sweep(at(DAY + 10)), 2, "c is younger");
+    assert_eq!(
+        value(&results[0]),
+        (1, true),
+        "only a sweep expires records, as the clock may be wrong"
+    );
+    assert_eq!(partition.sweep(at(DAY + 10)), 2, "c has not expired yet");
     let (counted, found) = partition.tallies();
     assert_eq!((counted, counted.records), (found, 1));
     let (results, _) = partition.submit(at(DAY + 10), &[add("a", 1, 9)]);
     assert_eq!(
         value(&results[0]),
         (4, false),
-        "also another request may use it now"
+        "a different request may now reuse the key"
     );
     let (counted, found) = partition.tallies();
     assert_eq!((counted, counted.records), (found, 2));

@@ -19,7 +19,10 @@ use crate::wire::values;
 pub enum ReadError {
     #[error(transparent)]
     Store(#[from] StoreError),
-    #[error("stored data is damaged or of a newer version; run `atoll verify` on the data folder")]
+    #[error(
+        "stored data is corrupt or was written by a newer version; run `atoll verify` on the \
+         data directory"
+    )]
     Decode(#[from] DecodeError),
 }
 

@@ -58,8 +58,8 @@ fn repaired(store: &dyn Store, repairs: Vec<Repair>) -> BuiltEntry {
     builder.repair(repairs).unwrap();
     let before = loaded.digest.clone();
     let built = builder.finish(&mut loaded.digest, &hasher, NOW, &loaded.usage);
-    assert_eq!(loaded.digest, before, "it was right all the time");
-    assert!(built.usage.is_empty(), "and so was this");
+    assert_eq!(loaded.digest, before, "a repair must not change the digest");
+    assert!(built.usage.is_empty(), "a repair must not change usage");
     built
 }
 
@@ -77,7 +77,7 @@ fn rows_that_have_changed_vanished_or_can_not_be_read_are_made_right() {
 
     let found = scrub(damaged.as_ref());
     let damages = found.damages();
-    assert_eq!(damages.len(), 3, "of 1024 leaves each has its own");
+    assert_eq!(damages.len(), 3, "each corrupt row should be in a different leaf");
     let own = all_rows(&found);
     let repairs: Vec<Repair> = damages
         .into_iter()
@@ -88,7 +88,7 @@ fn rows_that_have_changed_vanished_or_can_not_be_read_are_made_right() {
     assert_eq!(
         built.resolved.len(),
         1,
-        "of what could be read and shows something else"
+        "only the readable row with a different value counts"
     );
     store.write(&[built.writes], Durability::Synced).unwrap();
     let mended = scrub(store);
@@ -137,7 +137,7 @@ fn of_the_rows_that_are_compared_only_those_travel_that_differ() {
 
     let (key, _) = theirs.last_key_value().unwrap();
     write(there.as_ref(), key, None);
-    assert!(ask().is_err(), "rows that are damaged themselves prove nothing");
+    assert!(ask().is_err(), "rows from a corrupt source must be rejected");
 }
 
 /// A partition with its share of a million registers of 256 bytes, of which one may be another.
@@ -215,7 +215,7 @@ fn one_odd_row_in_a_million_is_found_with_three_round_trips_of_two_kib_together(
         (leaves.len(), coming.into_compared().1),
         (1, theirs.rows_in(&leaves).unwrap())
     );
-    println!("{bytes} bytes, with the row");
+    println!("{bytes} bytes, including the row");
     assert!(bytes <= 2048, "{bytes}");
 }
 

@@ -38,7 +38,7 @@ pub fn finish_install(store: &dyn Store, partition: PartitionId) -> Result<bool,
     if !progress.is_some_and(|progress| progress.is_installing) {
         return Ok(false);
     }
-    tracing::info!(%partition, "finishing the installation of a snapshot");
+    tracing::info!(%partition, "resuming an interrupted snapshot installation");
     install(store, partition)?;
     Ok(true)
 }

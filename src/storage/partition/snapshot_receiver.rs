@@ -26,22 +26,22 @@ pub enum SnapshotError {
     /// Bytes are not a chunk, or what is staged is not what was written.
     #[error(transparent)]
     Decode(#[from] DecodeError),
-    #[error("a chunk of {found:?} of partition {partition} came for {expected:?}")]
+    #[error("received a chunk of {found:?} for partition {partition}, expected {expected:?}")]
     Another {
         found: SnapshotId,
         partition: PartitionId,
         expected: SnapshotId,
     },
     /// A chunk is missing before this one, or it comes after the last.
-    #[error("chunk {found} came where {expected} was due")]
+    #[error("received chunk {found}, expected chunk {expected}")]
     OutOfOrder { found: u32, expected: u32 },
     /// A chunk does not follow those before it: something was changed on the way.
-    #[error("chunk {number} does not belong to those before it")]
+    #[error("chunk {number} does not match the hash chain of the preceding chunks")]
     Broken { number: u32 },
-    #[error("the snapshot is not complete: chunk {expected} is due")]
+    #[error("the snapshot is incomplete: chunk {expected} is missing")]
     Incomplete { expected: u32 },
     /// All chunks have come, and they are not a snapshot of the partition. They were thrown away.
-    #[error("the snapshot contradicts itself")]
+    #[error("the snapshot is inconsistent")]
     Contradiction(#[from] Contradiction),
 }
 
@@ -259,8 +259,8 @@ impl<'a> StagedRecords<'a> {
                 ChunkContent::Records(piece) => self.reader.feed(&piece),
                 ChunkContent::End(_) if self.reader.is_empty() => return Ok(None),
                 ChunkContent::End(_) => {
-                    let detail = "the snapshot ends inside it";
-                    return Err(DecodeError::new("a record of a snapshot", detail).into());
+                    let detail = "the snapshot ends in the middle of the record";
+                    return Err(DecodeError::new("a snapshot record", detail).into());
                 }
             }
             self.next.number += 1;

@@ -65,7 +65,11 @@ fn refusal_of(change: impl FnOnce(&mut Vec<Record>, &mut SnapshotEnd)) -> Contra
     let target = large("n2", &[10]);
     let before = everything(target.as_ref());
     let error = install_on(&target, &chunks).unwrap_err();
-    assert_eq!(everything(target.as_ref()), before, "nothing of it is left");
+    assert_eq!(
+        everything(target.as_ref()),
+        before,
+        "a rejected snapshot must leave the store unchanged"
+    );
     let SnapshotError::Contradiction(contradiction) = error else {
         panic!("{error}");
     };
@@ -123,7 +127,7 @@ fn a_stream_that_ends_inside_a_record_is_thrown_away() {
         let (Some(ChunkContent::Records(stream)), Some(ChunkContent::End(end))) =
             (contents.next(), contents.next())
         else {
-            panic!("one chunk and the end");
+            panic!("expected one records chunk and the end chunk");
         };
         let chunks = chained([&stream, tail].concat().into(), end);
         let target = large("n2", &[10]);

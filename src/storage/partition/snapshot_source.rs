@@ -36,7 +36,7 @@ pub enum SourceError {
     /// snapshot helps.
     #[error(transparent)]
     Read(#[from] ReadError),
-    #[error("chunk {number} was asked for, the snapshot has {chunks}")]
+    #[error("chunk {number} was requested, but the snapshot has {chunks} chunks")]
     BehindEnd { number: u32, chunks: u32 },
 }
 

@@ -76,14 +76,14 @@ fn single(key: &[u8]) -> KeyRange {
 pub enum Contradiction {
     #[error(transparent)]
     Decode(#[from] DecodeError),
-    #[error("a key of {section:?} belongs to another partition")]
+    #[error("a key in section {section:?} belongs to another partition")]
     Misplaced { section: Section },
     /// A listing entry does not come right after the first row of its record.
-    #[error("a listing entry has no row before it")]
+    #[error("a listing entry has no preceding row")]
     Unlisted,
-    #[error("the rows sum up to {found}, the digest says {expected}")]
+    #[error("the rows have digest {found}, expected {expected}")]
     Digest { found: DigestSum, expected: DigestSum },
-    #[error("there are {found} records, {expected} were sent")]
+    #[error("found {found} records, but {expected} were sent")]
     Count { found: u64, expected: u64 },
 }
 

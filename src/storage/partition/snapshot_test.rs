@@ -30,8 +30,8 @@ fn begin(store: &Arc<dyn Store>) -> SnapshotReceiver {
 fn check_installed(source: &dyn Store, target: &dyn Store, rest_before: &Keys) {
     let (expected, _) = parts_of(source);
     let (found, rest) = parts_of(target);
-    assert!(found == expected, "the partition is not that of the source");
-    assert!(rest == *rest_before, "something else has changed");
+    assert!(found == expected, "the partition differs from the source");
+    assert!(rest == *rest_before, "unrelated keys changed");
     let (one, other) = (loaded(source), loaded(target));
     assert_eq!(one.state, other.state);
     assert!(one.digest == other.digest);
@@ -133,7 +133,7 @@ fn a_source_gives_any_chunk_again_and_says_where_it_ends() {
     for number in [last + 1, u32::MAX] {
         let error = source.chunk(number).unwrap_err();
         assert!(
-            error.to_string().ends_with(&format!("has {}", last + 1)),
+            error.to_string().ends_with(&format!("has {} chunks", last + 1)),
             "{error}"
         );
     }
@@ -150,7 +150,11 @@ fn a_receiver_goes_on_where_it_was_and_begins_anew_for_another_snapshot() {
     for (number, chunk) in (1..).zip(&chunks[..4]) {
         assert_eq!(receiver.take(chunk), Ok(Some(number)));
     }
-    assert_eq!(receiver.take(&chunks[1]), Ok(Some(4)), "again");
+    assert_eq!(
+        receiver.take(&chunks[1]),
+        Ok(Some(4)),
+        "a duplicate chunk should be ignored"
+    );
     assert_eq!(begin(&target).due(), Some(4));
     // The mark of the beginning and two chunks have reached the disk.
     memory.crash(3);
@@ -164,7 +168,11 @@ fn a_receiver_goes_on_where_it_was_and_begins_anew_for_another_snapshot() {
         let receiver = SnapshotReceiver::begin(Arc::clone(&target), place(), another).unwrap();
         assert_eq!(receiver.due(), Some(0));
     }
-    assert_eq!(begin(&target).due(), Some(0), "the chunks of the first are gone");
+    assert_eq!(
+        begin(&target).due(),
+        Some(0),
+        "the first snapshot's chunks should be discarded"
+    );
     install_on(&target, &chunks).unwrap();
     check_installed(source.as_ref(), target.as_ref(), &rest);
 }
@@ -182,7 +190,7 @@ fn a_chunk_that_is_damaged_cut_off_out_of_order_or_another_s_is_refused_and_not_
         let mut bad = good.to_vec();
         bad[place] ^= 0x10;
         assert!(receiver.take(&bad).is_err(), "byte {place}");
-        assert!(receiver.take(&good[..place]).is_err(), "cut at {place}");
+        assert!(receiver.take(&good[..place]).is_err(), "truncated at {place}");
     }
     assert_eq!(
         receiver.take(&chunks[2]),

@@ -274,7 +274,7 @@ fn files_are_understood_as_other_tools_and_people_write_them() {
         assert_eq!(
             loaded.authorities.len(),
             expected,
-            "each once that has not expired: {text}"
+            "each unexpired CA should be loaded once: {text}"
         );
     }
     // Latin-1, as some tools write the names in a certificate.
@@ -296,7 +296,7 @@ fn files_are_understood_as_other_tools_and_people_write_them() {
     .unwrap();
     let error = load(&folder).unwrap_err().to_string();
     assert!(
-        error.contains("certificate 2 in") && error.contains("not an authority's"),
+        error.contains("certificate 2 in") && error.contains("not a CA certificate"),
         "{error}"
     );
 }
@@ -439,7 +439,7 @@ fn what_clients_see_follows_its_files_unless_they_are_broken() {
     test.issue(Validity::days(now() - DAY * 30, 10).unwrap());
     served.read_files();
     served.read_files();
-    assert!(served.is_outdated(), "it has expired");
+    assert!(served.is_outdated(), "the new certificate has expired");
     assert_eq!(days_left(), 20);
     test.issue(valid(30));
     served.read_files();

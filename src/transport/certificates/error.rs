@@ -16,20 +16,20 @@ pub enum CertificateError {
     Read { path: PathBuf, source: io::Error },
     #[error("cannot write {path}", path = .path.display())]
     Write { path: PathBuf, source: io::Error },
-    #[error("{path} exists already and is kept: pass --force to replace it", path = .path.display())]
+    #[error("{path} already exists: pass --force to replace it", path = .path.display())]
     Exists { path: PathBuf },
-    #[error("{path} holds no {expected} in PEM form: replace it with `{command}`", path = .path.display())]
+    #[error("{path} contains no {expected} in PEM format: replace it with `{command}`", path = .path.display())]
     NotPem {
         path: PathBuf,
         expected: &'static str,
         command: String,
     },
     /// The certificate does not parse or lacks Atoll's names.
-    #[error("{subject} is not a certificate of an Atoll cluster: {detail}")]
+    #[error("{subject} is not an Atoll cluster certificate: {detail}")]
     Malformed { subject: String, detail: String },
-    #[error("{subject} carries a name that is not valid")]
+    #[error("{subject} contains an invalid name")]
     Name { subject: String, source: NameError },
-    #[error("{path} expired at {expired}: renew it with `{command}` and start again", path = .path.display())]
+    #[error("{path} expired at {expired}: renew it with `{command}` and restart", path = .path.display())]
     Expired {
         path: PathBuf,
         expired: String,
@@ -37,7 +37,8 @@ pub enum CertificateError {
     },
     /// Whatever it issued would be refused.
     #[error(
-        "the authority in {path} expired at {expired}: create another with `{command}`, and issue the certificates of all nodes anew",
+        "the CA in {path} expired at {expired}: create a new CA with `{command}` and reissue all \
+         node certificates",
         path = .path.display()
     )]
     AuthorityExpired {
@@ -46,10 +47,10 @@ pub enum CertificateError {
         command: String,
     },
     /// This machine's clock is behind, or that of the machine that issued it ahead.
-    #[error("{path} is valid only from {from}: check this machine's clock", path = .path.display())]
+    #[error("{path} is not valid until {from}: check this machine's clock", path = .path.display())]
     NotYetValid { path: PathBuf, from: String },
     #[error(
-        "{path} was not issued by the authority in {authority}: issue it anew with `{command}`",
+        "{path} was not issued by the CA in {authority}: reissue it with `{command}`",
         path = .path.display(), authority = .authority.display()
     )]
     NotOfAuthority {
@@ -58,7 +59,7 @@ pub enum CertificateError {
         command: String,
     },
     #[error(
-        "the private key in {key} does not belong to {path}: issue both anew with `{command}`",
+        "the private key in {key} does not match {path}: reissue both with `{command}`",
         path = .path.display(), key = .key.display()
     )]
     KeyMismatch {
@@ -66,14 +67,15 @@ pub enum CertificateError {
         key: PathBuf,
         command: String,
     },
-    #[error("{path} is of cluster {found}, not {expected}: use another folder for each cluster", path = .path.display())]
+    #[error("{path} belongs to cluster {found}, not {expected}: use a separate directory for each cluster", path = .path.display())]
     OtherCluster {
         path: PathBuf,
         found: ClusterName,
         expected: ClusterName,
     },
     #[error(
-        "{path} is the certificate of {found}, and this is {expected}: put the right one there (`atoll certs issue` makes it), or correct regions.toml",
+        "{path} is the certificate of {found}, but this is {expected}: install the correct \
+         certificate (create it with `atoll certs issue`), or correct regions.toml",
         path = .path.display()
     )]
     OtherNode {
@@ -83,7 +85,8 @@ pub enum CertificateError {
     },
     /// The name is no host name, nor part of one, which certificates need.
     #[error(
-        "{name:?} cannot be put into a certificate: it is no host name, and no part of one may end with '-'"
+        "{name:?} cannot be used in a certificate: it must be a valid host name, and no label \
+         may end with '-'"
     )]
     NotAHostName { name: String },
     #[error("a certificate cannot be valid for {days} days: use 1 to {max}")]
@@ -94,23 +97,23 @@ pub enum CertificateError {
         source: rcgen::Error,
     },
     #[error(
-        "the private key in {path} is encrypted: write it without a passphrase, as with `openssl pkey -in {path} -out FILE`",
+        "the private key in {path} is encrypted: remove the passphrase, for example with \
+         `openssl pkey -in {path} -out FILE`",
         path = .path.display()
     )]
     KeyEncrypted { path: PathBuf },
     /// The authority's private key is in a form that only nodes can read.
     #[error(
-        "the private key in {path} cannot sign as it is: bring it into another form with `openssl pkcs8 -topk8 -nocrypt -in {path} -out FILE`",
+        "the private key in {path} has an unsupported format for signing: convert it with \
+         `openssl pkcs8 -topk8 -nocrypt -in {path} -out FILE`",
         path = .path.display()
     )]
     KeyForm { path: PathBuf },
-    #[error(
-        "{name:?} is neither the name of a node nor the SHA-256 fingerprint of a certificate, which has 64 digits"
-    )]
+    #[error("{name:?} is neither a node name nor a SHA-256 certificate fingerprint (64 hex digits)")]
     NothingToRevoke { name: String },
-    #[error("{path} has the line {line:?}, which names no certificate: correct it or take it out", path = .path.display())]
+    #[error("{path} contains the invalid revocation line {line:?}: correct or remove it", path = .path.display())]
     RevokedLine { path: PathBuf, line: String },
-    #[error("other nodes refuse {path}, since {authority} says that it was revoked: issue it anew with `{command}`",
+    #[error("other nodes reject {path} because it was revoked in {authority}: reissue it with `{command}`",
         path = .path.display(), authority = .authority.display())]
     Revoked {
         path: PathBuf,
@@ -118,10 +121,10 @@ pub enum CertificateError {
         command: String,
     },
     /// Certificates of the folder are of authorities that are to go.
-    #[error("{names} would be refused by all others: issue them anew first, as with `{command}`")]
+    #[error("{names} would no longer be trusted: reissue them first, for example with `{command}`")]
     StillNeeded { names: String, command: String },
     /// By the rules of TLS.
-    #[error("other nodes would refuse {path}: issue it anew with `{command}`", path = .path.display())]
+    #[error("other nodes would reject {path}: reissue it with `{command}`", path = .path.display())]
     Refused {
         path: PathBuf,
         command: String,

@@ -48,7 +48,8 @@ impl HttpsCertificate {
         if !shown.is_valid() {
             // The node does not stay away for that: the other regions need it, too.
             let expires = humantime::format_rfc3339_seconds(shown.until);
-            tracing::error!(certificate = %certificate.display(), %expires, "the certificate for HTTPS is not valid now: clients refuse it; put another one there");
+            tracing::error!(certificate = %certificate.display(), %expires, "the HTTPS certificate is expired or not yet valid, so clients will reject it; \
+                 replace the certificate");
         }
         Ok(Arc::new(Self {
             certificate,
@@ -101,7 +102,7 @@ impl HttpsCertificate {
             return;
         };
         if trouble.is_new(&error) {
-            tracing::warn!(%error, "the files of the certificate for HTTPS cannot be used as they are; clients go on seeing the one before");
+            tracing::warn!(%error, "cannot reload the HTTPS certificate; still serving the previous certificate");
         }
     }
 
@@ -114,9 +115,11 @@ impl HttpsCertificate {
         let expires = humantime::format_rfc3339_seconds(read.until);
         if shown.is_valid() && !read.is_valid() {
             let path = self.certificate.display();
-            return Err(format!("{path} is not valid now, and expires at {expires}"));
+            return Err(format!(
+                "{path} is expired or not yet valid (expiry time: {expires})"
+            ));
         }
-        tracing::info!(%expires, "the certificate for HTTPS has changed; clients see the new one from now on");
+        tracing::info!(%expires, "reloaded the HTTPS certificate");
         *shown = read;
         Ok(())
     }

@@ -146,7 +146,7 @@ fn check_is_authority(subject: &str, certificate: &X509Certificate<'_>) -> Resul
     if certificate.is_ca() {
         return Ok(());
     }
-    Err(malformed(subject, "it is not an authority's"))
+    Err(malformed(subject, "it is not a CA certificate"))
 }
 
 /// An authority's fingerprint, as far as people need it to tell it from others, and when it expires. What does not parse was

@@ -58,15 +58,13 @@ where
 /// Why nobody can be trusted.
 #[derive(Debug, thiserror::Error)]
 pub enum TrustError {
-    #[error("the certificates of authorities in {path} cannot be read", path = .path.display())]
+    #[error("cannot read the CA certificates in {path}", path = .path.display())]
     Read { path: PathBuf, source: PemError },
-    #[error("{path} has no certificate of an authority in PEM form", path = .path.display())]
+    #[error("{path} contains no CA certificate in PEM format", path = .path.display())]
     Empty { path: PathBuf },
-    #[error(
-        "this system has no list of authorities that it trusts: name a file with some in {AUTHORITIES_VARIABLE}"
-    )]
+    #[error("no system CA bundle was found: set {AUTHORITIES_VARIABLE} to the path of a CA bundle")]
     NoSystem,
-    #[error("{0} is no name that a certificate could have")]
+    #[error("{0} is not a valid TLS server name")]
     Name(String),
 }
 
@@ -136,18 +134,19 @@ fn system_authorities() -> Option<PathBuf> {
 /// Why there is no connection. Nothing was sent.
 #[derive(Debug, thiserror::Error)]
 pub enum ConnectError {
-    #[error("no connection within {} s", .0.as_secs())]
+    #[error("connection timed out after {} s", .0.as_secs())]
     TimedOut(Duration),
     /// Why has a type without a name.
     #[error("the server cannot be reached")]
     Unreachable(#[source] Box<dyn std::error::Error + Send + Sync>),
-    #[error("it speaks no TLS: begin the address with http://")]
+    #[error("the server does not use TLS: use an http:// address")]
     NoTls,
-    #[error("its certificate is of an authority that is not trusted here")]
+    #[error("the server's certificate was issued by an untrusted CA")]
     UnknownAuthority,
     /// As `openssl req -x509` makes them by itself. Some clients take them.
     #[error(
-        "its certificate is itself that of an authority (CA:TRUE), and no server may show one: make another with `atoll certs https`, or with basicConstraints=CA:FALSE"
+        "the server presented a CA certificate (CA:TRUE), which is not allowed: create a server \
+         certificate with `atoll certs https`, or with basicConstraints=CA:FALSE"
     )]
     Authority,
     /// What else is wrong with its certificate, or came of the handshake.

@@ -42,9 +42,9 @@ pub fn chunks_after(after: Option<&ChunkId>) -> KeyRange {
 /// # Errors
 /// [`DecodeError`] when it is not that of a chunk.
 pub fn decode_chunk(bytes: &[u8]) -> Result<ChunkId, DecodeError> {
-    let mut reader = KeyReader::new("the key of a stored chunk", bytes);
+    let mut reader = KeyReader::new("a chunk index key", bytes);
     if reader.u8()? != CHUNK_TAG {
-        return Err(reader.error("its tag is another's"));
+        return Err(reader.error("unexpected tag"));
     }
     let id = reader
         .bytes(ChunkId::BYTES)?
@@ -72,11 +72,11 @@ pub fn segments() -> KeyRange {
 /// # Errors
 /// [`DecodeError`] when it is not that of a segment.
 pub fn decode_segment(bytes: &[u8]) -> Result<SegmentNumber, DecodeError> {
-    let mut reader = KeyReader::new("the key of a segment", bytes);
+    let mut reader = KeyReader::new("a segment key", bytes);
     if reader.u8()? != SEGMENT_TAG {
-        return Err(reader.error("its tag is another's"));
+        return Err(reader.error("unexpected tag"));
     }
-    let number = u32::from_be_bytes(reader.bytes(4)?.try_into().expect("four bytes were taken"));
+    let number = u32::from_be_bytes(reader.bytes(4)?.try_into().expect("the length was checked"));
     reader.end()?;
     Ok(SegmentNumber(number))
 }
@@ -94,7 +94,7 @@ mod tests {
         assert_eq!(
             (chunk(&first)[0], segment(SegmentNumber(1))[0]),
             (1, 2),
-            "they never change"
+            "tags must never change"
         );
         for id in [first, last, ChunkId::of(b"x")] {
             let key = chunk(&id);

@@ -33,14 +33,14 @@ impl DigestKey {
     pub fn decode(bytes: &[u8]) -> Result<Self, DecodeError> {
         let mut reader = KeyReader::new("a digest key", bytes);
         if reader.u8()? != meta::DIGEST_TAG {
-            return Err(reader.error("its tag is another's"));
+            return Err(reader.error("unexpected tag"));
         }
         let key = Self {
             partition: PartitionId(reader.u16()?),
             leaf: LeafId(reader.u16()?),
         };
         if usize::from(key.leaf.0) >= LEAF_COUNT {
-            return Err(reader.error("there is no such leaf"));
+            return Err(reader.error("its leaf ID is out of range"));
         }
         reader.end()?;
         Ok(key)

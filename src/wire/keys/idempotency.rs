@@ -38,7 +38,7 @@ impl OutcomeKey {
     /// # Errors
     /// [`DecodeError`] when they are not such a key.
     pub fn decode(bytes: &[u8]) -> Result<Self, DecodeError> {
-        let mut reader = KeyReader::new("the key of an outcome", bytes);
+        let mut reader = KeyReader::new("an idempotency record key", bytes);
         Ok(Self {
             partition: partition_of(&mut reader, OUTCOME_TAG)?,
             scope: scope_of(reader)?,
@@ -78,7 +78,7 @@ impl OutcomeTimeKey {
     /// # Errors
     /// [`DecodeError`] when they are not such a key.
     pub fn decode(bytes: &[u8]) -> Result<Self, DecodeError> {
-        let mut reader = KeyReader::new("the time of an outcome", bytes);
+        let mut reader = KeyReader::new("an idempotency time index key", bytes);
         Ok(Self {
             partition: partition_of(&mut reader, TIME_TAG)?,
             at: WallTime::from_micros(reader.u64()?),
@@ -124,7 +124,7 @@ fn push_scope(bytes: &mut Vec<u8>, scope: &IdempotencyScope) {
 fn partition_of(reader: &mut KeyReader<'_>, tag: u8) -> Result<PartitionId, DecodeError> {
     let partition = PartitionId(reader.u16()?);
     if reader.u8()? != tag {
-        return Err(reader.error("its tag is another's"));
+        return Err(reader.error("unexpected tag"));
     }
     Ok(partition)
 }

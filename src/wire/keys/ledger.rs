@@ -44,7 +44,7 @@ impl LedgerKey {
     /// # Errors
     /// [`DecodeError`] when they are not such a key.
     pub fn decode(bytes: &[u8]) -> Result<Self, DecodeError> {
-        let mut reader = KeyReader::new("a ledger key", bytes);
+        let mut reader = KeyReader::new("a conflict log key", bytes);
         let key = Self {
             lost_at: WallTime::from_micros(reader.u64()?),
             partition: PartitionId(reader.u16()?),

@@ -99,7 +99,7 @@ impl LogSeqKey {
             .text(len)?
             .parse()
             .map_err(|_| reader.error("its region is not valid"))?;
-        let incarnation = u32::from_be_bytes(reader.bytes(4)?.try_into().expect("four bytes were taken"));
+        let incarnation = u32::from_be_bytes(reader.bytes(4)?.try_into().expect("the length was checked"));
         let first_seq = reader.u64()?;
         reader.end()?;
         let origin = ReplicaId {

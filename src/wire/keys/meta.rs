@@ -57,13 +57,13 @@ pub fn accepted_keys() -> crate::wire::keys::row::KeyRange {
 /// # Errors
 /// [`DecodeError`] when it is not one.
 pub fn decode_accepted_key(bytes: &[u8]) -> Result<AccessKeyId, DecodeError> {
-    let mut reader = KeyReader::new("an accepted key of a client", bytes);
+    let mut reader = KeyReader::new("an accepted access key", bytes);
     if reader.u8()? != ACCEPTED_KEY_TAG {
-        return Err(reader.error("its tag is another's"));
+        return Err(reader.error("unexpected tag"));
     }
     let rest = reader.rest.len();
     let id = AccessKeyId::parse(reader.text(rest)?);
-    id.ok_or_else(|| reader.error("its name is not valid"))
+    id.ok_or_else(|| reader.error("its access key ID is not valid"))
 }
 
 /// Whether partitions have what other regions had when the data folder was made.
@@ -97,8 +97,8 @@ pub fn decode_filled(bytes: &[u8]) -> Result<bool, DecodeError> {
         [0] => Ok(false),
         [1] => Ok(true),
         _ => Err(DecodeError::new(
-            "whether a partition is filled",
-            "it is neither yes nor no",
+            "a partition's synced flag",
+            "it is not a valid boolean",
         )),
     }
 }
@@ -137,7 +137,7 @@ pub fn paused_links() -> crate::wire::keys::row::KeyRange {
 pub fn decode_paused_link(bytes: &[u8]) -> Result<RegionId, DecodeError> {
     let mut reader = KeyReader::new("a paused link", bytes);
     if reader.u8()? != PAUSED_LINK_TAG {
-        return Err(reader.error("its tag is another's"));
+        return Err(reader.error("unexpected tag"));
     }
     let rest = reader.rest.len();
     reader

@@ -59,14 +59,14 @@ impl<'a> KeyReader<'a> {
     fn u16(&mut self) -> Result<u16, DecodeError> {
         let bytes = self.bytes(2)?;
         Ok(u16::from_be_bytes(
-            bytes.try_into().expect("two bytes were taken"),
+            bytes.try_into().expect("the length was checked"),
         ))
     }
 
     fn u64(&mut self) -> Result<u64, DecodeError> {
         let bytes = self.bytes(8)?;
         Ok(u64::from_be_bytes(
-            bytes.try_into().expect("eight bytes were taken"),
+            bytes.try_into().expect("the length was checked"),
         ))
     }
 

@@ -73,10 +73,10 @@ impl RaftEntryKey {
     /// # Errors
     /// [`DecodeError`] when they are not such a key.
     pub fn decode(bytes: &[u8]) -> Result<Self, DecodeError> {
-        let mut reader = KeyReader::new("the key of a raft entry", bytes);
+        let mut reader = KeyReader::new("a Raft entry key", bytes);
         let partition = PartitionId(reader.u16()?);
         if reader.u8()? != ENTRY_TAG {
-            return Err(reader.error("its tag is another's"));
+            return Err(reader.error("unexpected tag"));
         }
         let index = RaftIndex(reader.u64()?);
         reader.end()?;
@@ -125,7 +125,7 @@ mod tests {
     #[test]
     fn all_of_a_group_is_one_range_and_its_entries_are_apart_from_the_rest() {
         let kinds = [vote, purged, applied, dropped].map(|key| key(PARTITION)[2]);
-        assert_eq!(kinds, [1, 2, 3, 5], "they never change");
+        assert_eq!(kinds, [1, 2, 3, 5], "tags must never change");
         let whole = group_range(PARTITION);
         let entries = RaftEntryKey::range(PARTITION, RaftIndex(0), RaftIndex::END);
         assert!(whole.from <= entries.from && entries.to < whole.to);

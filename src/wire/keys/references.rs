@@ -59,7 +59,7 @@ impl ReferenceKey {
     /// # Errors
     /// [`DecodeError`] when they are not such a key.
     pub fn decode(bytes: &[u8]) -> Result<Self, DecodeError> {
-        let mut reader = KeyReader::new("a reference to a chunk", bytes);
+        let mut reader = KeyReader::new("a chunk reference", bytes);
         let chunk = chunk_of(&mut reader)?;
         let referrer = match reader.u8()? {
             ROW_TAG => Referrer::Row(RowKey::decode(reader.rest)?),
@@ -99,7 +99,7 @@ impl ReferenceKey {
 
 fn chunk_of(reader: &mut KeyReader<'_>) -> Result<ChunkId, DecodeError> {
     let bytes = reader.bytes(ChunkId::BYTES)?;
-    let hash = bytes.try_into().expect("so many bytes were taken");
+    let hash = bytes.try_into().expect("the length was checked");
     Ok(ChunkId::from_bytes(hash))
 }
 

@@ -76,7 +76,7 @@ impl RowKey {
             text => Some(SubKey::new(text).map_err(|e| reader.error(&e.to_string()))?),
         };
         if sub_key.is_some() != record_type.has_parts() {
-            return Err(reader.error("a set or map needs a sub-key, and no other type has one"));
+            return Err(reader.error("the presence of a sub-key does not match its record type"));
         }
         Ok(Self {
             partition,

@@ -85,14 +85,14 @@ impl ChunkKey {
     /// # Errors
     /// [`DecodeError`] when they are not such a key.
     pub fn decode(bytes: &[u8]) -> Result<Self, DecodeError> {
-        let mut reader = KeyReader::new("the key of a chunk", bytes);
+        let mut reader = KeyReader::new("a staged chunk key", bytes);
         let partition = PartitionId(reader.u16()?);
         let staged = match reader.u8()? {
             SNAPSHOT_TAG => Staged::Snapshot,
             ROWS_TAG => Staged::Rows,
-            _ => return Err(reader.error("its tag is another's")),
+            _ => return Err(reader.error("unexpected tag")),
         };
-        let number = u32::from_be_bytes(reader.bytes(4)?.try_into().expect("four bytes were taken"));
+        let number = u32::from_be_bytes(reader.bytes(4)?.try_into().expect("the length was checked"));
         reader.end()?;
         Ok(Self {
             partition,
@@ -130,7 +130,11 @@ mod tests {
     #[test]
     fn a_snapshot_and_rows_of_a_partition_are_ranges_of_their_own() {
         let own = PartitionId(255);
-        assert_eq!((progress(own)[2], joining(own)[2]), (1, 4), "they never change");
+        assert_eq!(
+            (progress(own)[2], joining(own)[2]),
+            (1, 4),
+            "tags must never change"
+        );
         for (staged, mark, other) in [
             (Staged::Snapshot, progress(own), Staged::Rows),
             (Staged::Rows, joining(own), Staged::Snapshot),

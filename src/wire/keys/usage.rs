@@ -35,9 +35,9 @@ impl UsageKey {
     /// # Errors
     /// [`DecodeError`] when they are not such a key.
     pub fn decode(bytes: &[u8]) -> Result<Self, DecodeError> {
-        let mut reader = KeyReader::new("the key of how much a namespace takes", bytes);
+        let mut reader = KeyReader::new("a namespace usage key", bytes);
         if reader.u8()? != meta::USAGE_TAG {
-            return Err(reader.error("its tag is another's"));
+            return Err(reader.error("unexpected tag"));
         }
         let partition = PartitionId(reader.u16()?);
         let namespace = reader.namespace()?;

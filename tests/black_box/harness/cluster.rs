@@ -64,7 +64,7 @@ impl<'a> ClusterBuilder<'a> {
 
     /// So many nodes in each region instead of one; each holds every partition, unless [`Self::copies`] says otherwise.
     pub(crate) fn nodes(self, nodes: usize) -> Self {
-        assert!(nodes > 0, "a region has a node");
+        assert!(nodes > 0, "a region needs at least one node");
         Self {
             nodes: Some(nodes),
             ..self
@@ -195,7 +195,7 @@ impl Cluster {
         // The others cannot be asked whether they have data.
         let us = cluster.us();
         us.start_with(&["--begin-empty"]).await;
-        wait_until("us-east has begun with no data", async || {
+        wait_until("us-east has started with no data", async || {
             let answer = us.call("GET", "/health/region", "").await;
             check(answer.status == 200, answer.text())
         })
@@ -274,7 +274,7 @@ impl Cluster {
                 node.waits_for_link(peer.id, "up").await;
             }
             // It waits for that, too; on a busy machine nine nodes may need longer than a request has.
-            wait_until("it knows what data there are", async || {
+            wait_until("the node can list namespaces", async || {
                 let answer = node.call("GET", "/v1/data", "").await;
                 check(answer.status == 200, answer.text())
             })
@@ -305,7 +305,7 @@ impl Cluster {
             assert_eq!(
                 digest["root"],
                 digests[0]["root"],
-                "same commits, other data: {}",
+                "same commits but different data: {}",
                 difference(&digests)
             );
             assert_eq!(digest["partitions"], digests[0]["partitions"]);

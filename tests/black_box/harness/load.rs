@@ -78,7 +78,7 @@ impl Load {
 
     /// Waits until so many writes were acknowledged.
     pub(crate) async fn acknowledged(&self, count: u64) {
-        wait_for_count("more of the load is acknowledged", count, async || {
+        wait_for_count("more writes are acknowledged", count, async || {
             self.counts.acknowledged.load(Ordering::Relaxed)
         })
         .await;
@@ -86,7 +86,7 @@ impl Load {
 
     /// Waits until so many writes were refused.
     pub(crate) async fn refused(&self, count: u64) {
-        wait_for_count("more of the load is refused", count, async || {
+        wait_for_count("more writes are rejected", count, async || {
             self.counts.refused.load(Ordering::Relaxed)
         })
         .await;
@@ -266,7 +266,7 @@ impl Acknowledged {
             let revived: Vec<_> = self.refused.intersection(&found).collect();
             assert!(
                 revived.is_empty(),
-                "{} {key}: refused, but there: {revived:?}",
+                "{} {key}: rejected but present: {revived:?}",
                 region.id
             );
         }

@@ -42,7 +42,10 @@ pub(crate) async fn wait_until<T, E: Display>(
             Ok(found) => return found,
             // `>=`: the last attempt is made after the deadline, never before.
             Err(error) if Instant::now() >= deadline => {
-                panic!("waited {} s until {what}: {error}", DEADLINE.as_secs())
+                panic!(
+                    "timed out after {} s waiting until {what}: {error}",
+                    DEADLINE.as_secs()
+                )
             }
             Err(_) => tokio::time::sleep(POLL).await,
         }

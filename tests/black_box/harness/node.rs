@@ -155,7 +155,7 @@ impl Node {
 
     fn spawn_one(&self, extra: &[&str]) {
         let mut process = self.lock();
-        assert!(process.is_none(), "{} runs already", self.node());
+        assert!(process.is_none(), "{} is already running", self.node());
         let log: File = OpenOptions::new()
             .create(true)
             .append(true)
@@ -214,7 +214,7 @@ impl Node {
     async fn try_start_one(&self, extra: &[&str]) -> Result<(), NotStarted> {
         let before = self.log().len();
         self.spawn_one(extra);
-        wait_until(&format!("{} serves", self.node()), async || {
+        wait_until(&format!("{} is serving", self.node()), async || {
             if let Some(status) = self.ended() {
                 let log = self.log().split_off(before);
                 return Ok(Err(NotStarted { log, status }));
@@ -241,8 +241,8 @@ impl Node {
 
     /// Waits until the process has ended by itself.
     pub(crate) async fn wait_for_end(&self) -> ExitStatus {
-        wait_until(&format!("{} ends", self.node()), async || {
-            self.ended().ok_or("it runs")
+        wait_until(&format!("{} exits", self.node()), async || {
+            self.ended().ok_or("still running")
         })
         .await
     }
@@ -258,7 +258,7 @@ impl Node {
     }
 
     fn status_bytes(&self, field: &str) -> u64 {
-        let id = self.lock().as_ref().expect("the process runs").id();
+        let id = self.lock().as_ref().expect("the process is running").id();
         let status = std::fs::read_to_string(format!("/proc/{id}/status")).unwrap();
         let resident = status.lines().find_map(|line| line.strip_prefix(field)).unwrap();
         resident.trim().trim_end_matches(" kB").parse::<u64>().unwrap() * 1024
@@ -273,7 +273,7 @@ impl Node {
 
     fn signal_one(&self, signal: Signal) {
         let process = self.lock();
-        let child = process.as_ref().expect("the process runs");
+        let child = process.as_ref().expect("the process is running");
         let id = Pid::from_raw(i32::try_from(child.id()).unwrap()).unwrap();
         kill_process(id, signal).unwrap();
     }
@@ -282,7 +282,7 @@ impl Node {
     pub(crate) fn kill(&self) {
         let children = self
             .all()
-            .map(|node| node.lock().take().expect("the process runs"));
+            .map(|node| node.lock().take().expect("the process is running"));
         // All of them before the first is waited for: a region is lost at once.
         let mut children: Vec<Child> = children.collect();
         for child in &mut children {

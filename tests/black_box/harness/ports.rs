@@ -38,7 +38,7 @@ impl Ports {
             let claim = UdpSocket::bind(("127.0.0.1", first)).ok()?;
             Some((claim, first + 1..first + PORTS_PER_BLOCK))
         });
-        let (claim, ports) = free.expect("a block of ports that no other suite has");
+        let (claim, ports) = free.expect("an unreserved port block is available");
         self.claims.push(claim);
         self.left = ports;
     }

@@ -14,7 +14,7 @@ impl Node {
         what: &str,
         is_so: impl Fn(&Value) -> bool,
     ) -> Value {
-        wait_until(&format!("{} shows {peer} {what}", self.node()), async || {
+        wait_until(&format!("{} reports {peer} {what}", self.node()), async || {
             let found = self.peer(peer).await;
             check(is_so(&found), &found).map(|()| found)
         })
@@ -25,7 +25,7 @@ impl Node {
     async fn all_wait_for_peer(&self, peer: &str, what: &str, is_so: impl Fn(&Value) -> bool) -> Value {
         let mut shown = Value::Null;
         for node in self.all() {
-            shown = wait_until(&format!("{} shows {peer} {what}", node.node()), async || {
+            shown = wait_until(&format!("{} reports {peer} {what}", node.node()), async || {
                 let found = node.peer_one(peer).await;
                 check(is_so(&found), &found).map(|()| found)
             })
@@ -86,7 +86,7 @@ impl Node {
             let is_level = shown["lag_ms"] == 0 && shown["backlog_changes"] == 0;
             is_level && shown["link"] == "up" && shown["state"] == "healthy"
         };
-        self.all_wait_for_peer(peer, "as level with it", is_idle).await
+        self.all_wait_for_peer(peer, "as caught up", is_idle).await
     }
 }
 

@@ -72,7 +72,7 @@ impl Wan {
             links: Vec::new(),
             client: reqwest::Client::builder().no_proxy().build().unwrap(),
         };
-        let said = wait_until("the relay says where it is", async || {
+        let said = wait_until("the relay prints its addresses", async || {
             let text = std::fs::read_to_string(&wan.output).unwrap();
             serde_json::from_str::<Value>(&text).map_err(|error| format!("{error}: {text}"))
         })

@@ -155,7 +155,7 @@ pub(super) fn messages() -> Vec<Seed> {
     let all = [messages_inside(), messages_between()].concat();
     let mut seeds = valid("message", all.iter().map(|message| message.encode().to_vec()));
     let Batch::Zstd { plain_bytes, bytes } = Packer::new(1).pack(commits()) else {
-        panic!("it compresses")
+        panic!("expected a compressed batch")
     };
     let announced = |plain_bytes: u32| [plain_bytes.to_le_bytes().as_slice(), &bytes].concat();
     seeds.extend(valid("batch", [announced(plain_bytes)]));

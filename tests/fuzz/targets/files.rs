@@ -18,18 +18,18 @@ thread_local! {
 fn with_file<T>(name: &str, input: &[u8], read: impl FnOnce(&Path) -> T) -> T {
     FOLDER.with(|folder| {
         let folder = folder
-            .get_or_init(|| tempfile::tempdir().expect("there is room for a folder"))
+            .get_or_init(|| tempfile::tempdir().expect("failed to create a temporary directory"))
             .path();
         // Truncating the old file instead would have some file systems wait for the disk at each input.
         let _ = fs::remove_file(folder.join(name));
-        fs::write(folder.join(name), input).expect("there is room for a file");
+        fs::write(folder.join(name), input).expect("failed to write the input file");
         read(folder)
     })
 }
 
 /// A write-ahead log: read to an end, and what is reported lies in it.
 pub(super) fn write_ahead_log(input: &[u8]) -> Verdict {
-    let reading = with_file("000007.log", input, fuzzing::read_logs).expect("the folder is readable");
+    let reading = with_file("000007.log", input, fuzzing::read_logs).expect("the directory is readable");
     let size = input.len() as u64;
     if let Some(tail) = &reading.truncated {
         assert!(tail.bytes <= size, "{tail:?}");

@@ -44,7 +44,10 @@ pub(super) fn path(input: &[u8]) -> Verdict {
             segment.sub_key.map(|key| key.to_string()),
             segment.region.map(|region| region.to_string()),
         ] {
-            assert!(shown.is_none() || shown == decoded, "{shown:?} of {decoded:?}");
+            assert!(
+                shown.is_none() || shown == decoded,
+                "{shown:?} was parsed from {decoded:?}"
+            );
         }
     }
     Verdict::Accepted
@@ -71,12 +74,15 @@ pub(super) fn map_update(input: &[u8]) -> Verdict {
         return Verdict::Refused;
     };
     let Operation::UpdateMap { set, remove } = operation else {
-        panic!("an update of a map became {operation:?}");
+        panic!("a map update was parsed as {operation:?}");
     };
     assert!(set.len() + remove.len() <= atoll::model::limits::OPERATIONS_PER_REQUEST_MAX);
     for (_, value) in &set {
         let parsed: Result<&serde_json::value::RawValue, _> = serde_json::from_slice(value);
-        assert_eq!(parsed.expect("a value of JSON is JSON").get().as_bytes(), value);
+        assert_eq!(
+            parsed.expect("field values are valid JSON").get().as_bytes(),
+            value
+        );
     }
     Verdict::Accepted
 }
@@ -105,7 +111,8 @@ pub(super) fn request(input: &[u8]) -> Verdict {
         .is_some_and(|value| value == "application/problem+json");
     if (parts.status.is_client_error() || parts.status.is_server_error()) && !body.is_empty() {
         assert!(is_problem, "{}", parts.status);
-        let problem: serde_json::Value = serde_json::from_slice(&body).expect("a problem is JSON");
+        let problem: serde_json::Value =
+            serde_json::from_slice(&body).expect("problem details are valid JSON");
         assert_eq!(problem["status"], parts.status.as_u16());
     }
     // What a client can make must be what a peer accepts.
@@ -162,7 +169,7 @@ impl Server {
             .enable_time()
             .start_paused(true)
             .build();
-        let runtime = runtime.expect("a runtime without I/O needs nothing");
+        let runtime = runtime.expect("building a runtime without I/O cannot fail");
         let node = runtime.block_on(async {
             let node = fuzzing::node().await;
             for record in RECORDS {
@@ -182,8 +189,14 @@ impl Server {
 
 async fn answer(node: &Assembly, request: Request<Body>) -> (Parts, Bytes) {
     let answer = node.surface().oneshot(request).await;
-    let (parts, body) = answer.expect("the surface does not fail").into_parts();
-    (parts, body.collect().await.expect("answers are whole").to_bytes())
+    let (parts, body) = answer.expect("the HTTP service is infallible").into_parts();
+    (
+        parts,
+        body.collect()
+            .await
+            .expect("the response body is complete")
+            .to_bytes(),
+    )
 }
 
 /// The request in `METHOD target`, lines of headers, an empty line, and the body; none where HTTP libraries below the

@@ -44,7 +44,7 @@ pub(super) fn commit(input: &[u8]) -> Verdict {
     let Some(commit) = round_trip(input, values::decode_commit, values::encode_commit) else {
         return Verdict::Refused;
     };
-    let header = header.expect("what decodes has a header");
+    let header = header.expect("a valid commit has a valid header");
     assert_eq!(
         (header.origin, header.first_seq, header.hlc),
         (commit.origin, commit.first_seq, commit.hlc)
@@ -93,7 +93,9 @@ fn use_as_a_receiver(commit: &Commit) {
     let _ = inbox.missing(&nothing, Tick::from_micros(u64::MAX), 1);
     let _ = inbox.take_next(&nothing);
     let mut workspace = Workspace::new(&Nothing);
-    workspace.apply(commit).expect("every change fits its record");
+    workspace
+        .apply(commit)
+        .expect("every change matches its record type");
     for (id, exchange) in workspace.into_overlay().rows {
         if let Some(row) = exchange.after {
             let bytes = values::encode_row(&row);

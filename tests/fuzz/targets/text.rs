@@ -80,7 +80,7 @@ pub(super) fn cursor(input: &[u8]) -> Verdict {
     let Some(start) = fuzzing::ledger_start(text) else {
         return Verdict::Refused;
     };
-    let (zero, key) = start.split_last().expect("it is the key and a zero");
+    let (zero, key) = start.split_last().expect("the start key ends with a zero byte");
     assert_eq!(*zero, 0);
     assert!(LedgerKey::decode(key).is_ok());
     assert_eq!(hex::encode(key), text);
@@ -120,7 +120,7 @@ pub(super) fn regions_toml(input: &[u8]) -> Verdict {
                 .and_then(|rest| rest.split(':').next());
             let line: usize = line
                 .and_then(|line| line.parse().ok())
-                .expect("an error names its line");
+                .expect("the error includes a line number");
             assert!((1..=text.split('\n').count()).contains(&line), "{shown}");
             Verdict::Refused
         }

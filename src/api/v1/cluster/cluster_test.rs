@@ -52,7 +52,7 @@ fn status_has_the_fields_of_the_contract_and_more() {
             silent_ms: Some(2_500),
             partitions_led: 0,
             rtt_ms: Some(0.25),
-            last_error: Some("it was lost".to_owned()),
+            last_error: Some("connection lost".to_owned()),
         }],
         leaderless: vec![Leaderless {
             reason: "an election".to_owned(),
@@ -82,7 +82,7 @@ fn status_has_the_fields_of_the_contract_and_more() {
             "authorities": [{"authority": "0123456789abcdef", "expires": "1970-01-01T00:00:00.000Z", "issued_own": true, "connections": 4}],
             "nodes": [{
                 "node": "us-east-2", "state": "suspected", "silent_ms": 2500, "partitions_led": 0, "rtt_ms": 0.25,
-                "last_error": "it was lost",
+                "last_error": "connection lost",
             }],
             "leaderless": [{"reason": "an election", "partitions": [0]}],
             "peers": [{
@@ -130,7 +130,10 @@ async fn the_digest_is_hexadecimal_with_vectors_by_partition() {
     let partitions = digest["partitions"].as_array().unwrap();
     assert_eq!(partitions.len(), 2);
     assert!(partitions.iter().all(|sum| is_hexadecimal(sum, 32)), "{digest}");
-    assert_ne!(partitions[0], partitions[1], "one has the register");
+    assert_ne!(
+        partitions[0], partitions[1],
+        "only one partition contains the register"
+    );
     let vectors = digest["vector"].as_array().unwrap();
     assert!(
         vectors.contains(&json!({"us-east": 1})) && vectors.contains(&json!({})),
@@ -147,7 +150,7 @@ async fn another_region_is_asked_where_it_is_named() {
         refused.problem_saying(
             503,
             "unavailable",
-            "eu-west, which was asked for, cannot be reached",
+            "eu-west, the requested region, cannot be reached",
         );
         let own = server
             .call(&format!("GET {path}?region=us-east"))
@@ -155,7 +158,7 @@ async fn another_region_is_asked_where_it_is_named() {
             .expect(200);
         assert_eq!(own.json(), server.call(&format!("GET {path}")).await.json());
         let unknown = server.call(&format!("GET {path}?region=mars")).await;
-        unknown.problem_saying(404, "not_found", "no region mars");
+        unknown.problem_saying(404, "not_found", "region mars does not exist");
     }
 }
 
@@ -174,7 +177,7 @@ async fn links_pause_and_resume() {
         .call("POST /v1/cluster/links/eu-west/resume")
         .await
         .expect(204);
-    assert_eq!(link().await, "down", "nobody is there");
+    assert_eq!(link().await, "down", "the peer is not running");
     for action in ["pause", "resume"] {
         let answer = server
             .call(&format!("POST /v1/cluster/links/mars/{action}"))
@@ -207,7 +210,7 @@ async fn the_only_node_of_a_region_is_listed_and_not_changed() {
         let refused = server
             .call(&format!("POST /v1/cluster/nodes/us-east-1/{change}"))
             .await;
-        refused.problem_saying(409, "conflict", "give it more nodes in regions.toml");
+        refused.problem_saying(409, "conflict", "add nodes to it in regions.toml");
         let refused = server.call(&format!("POST /v1/cluster/nodes/EU/{change}")).await;
         refused.problem(400, "invalid_request");
     }
@@ -237,7 +240,7 @@ async fn the_configuration_is_shown_and_one_that_stays_is_not_read_again() {
     let shown = server.json("GET /v1/cluster/config", "").await;
     assert_eq!(shown, expected);
     let refused = server.call("POST /v1/cluster/config/reload").await;
-    refused.problem_saying(409, "conflict", "only when it starts");
+    refused.problem_saying(409, "conflict", "only at startup");
 }
 
 fn content(text: &'static str) -> Option<Content> {
@@ -262,7 +265,11 @@ async fn losers_are_shown_with_their_bytes() {
     let page = server.json("GET /v1/cluster/conflicts", "").await;
     assert_eq!(page["next"], Value::Null);
     let conflicts = page["conflicts"].as_array().unwrap();
-    assert_eq!(conflicts.len(), 1, "the peer's second write has seen its first");
+    assert_eq!(
+        conflicts.len(),
+        1,
+        "the peer's second write causally follows its first"
+    );
     let lost = &conflicts[0];
     assert_eq!(lost["namespace"], "shop");
     assert_eq!(lost["type"], "register");

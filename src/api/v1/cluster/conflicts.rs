@@ -78,7 +78,8 @@ pub(super) async fn get(api: &Api, http: &HttpRequest<'_>) -> Result<Response<Bo
         // Also the store's own: clients cannot write there, but what was lost there is theirs.
         (Some(name), None) => Namespace::from_stored(name).map(Some),
     };
-    let namespace = namespace.map_err(|error| Problem::invalid(format!("in the query: {error}")))?;
+    let namespace =
+        namespace.map_err(|error| Problem::invalid(format!("invalid query parameter: {error}")))?;
     let limit = query.limit(limits::CONFLICTS_DEFAULT, limits::CONFLICTS_MAX)?;
     let admission = api.region.admit(0, http.caller.usage.as_ref());
     let admission = admission.map_err(errors::problem)?;

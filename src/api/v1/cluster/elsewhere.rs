@@ -33,12 +33,12 @@ pub(super) async fn ask<T: DeserializeOwned>(
     let (cluster, regions) = api.region.cluster();
     if !regions.contains(&region) {
         return Err(Problem::not_found(format!(
-            "there is no region {region} in {cluster}: see the peers in /v1/cluster/status"
+            "region {region} does not exist in {cluster}: see the peers in /v1/cluster/status"
         )));
     }
     let timeout = DataHeaders::parse(api, http)?.timeout;
     let timeout = timeout.unwrap_or(api.settings.write_timeout);
-    let way = Way::new(region, "which was asked for").or("ask one of its own nodes");
+    let way = Way::new(region, "the requested region").or("send the request directly to one of its nodes");
     let answer = api.region.ask_region(&way, request, timeout).await;
     Ok(Some((region, answer.map_err(errors::problem)?)))
 }

@@ -179,7 +179,8 @@ pub(super) async fn create(api: &Api, http: &HttpRequest<'_>) -> Result<Response
     // `>`: exactly the limit is allowed.
     if is_empty || name.len() > limits::ACCESS_KEY_NAME_BYTES_MAX || name.contains(char::is_control) {
         return Err(Problem::invalid(format!(
-            "the query parameter \"name\" is {name:?}: use 1 to {} bytes of text, by which people know whose key it is",
+            "the query parameter \"name\" is {name:?}: use 1 to {} bytes of text that identifies \
+             the key's owner",
             limits::ACCESS_KEY_NAME_BYTES_MAX
         )));
     }
@@ -199,7 +200,8 @@ pub(super) async fn create(api: &Api, http: &HttpRequest<'_>) -> Result<Response
     grant.namespaces = names.map(|names| namespaces(&grant, names)).transpose()?;
     if role == Role::Admin && grant.namespaces.is_some() {
         return Err(Problem::invalid(
-            "an admin has all namespaces: leave out \"namespaces\", or make a key of a reader or writer",
+            "admin keys cannot be restricted to namespaces: omit \"namespaces\", or create a \
+             reader or writer key",
         ));
     }
     grant.policies = policy_in(http.body)?.flatten().into_iter().collect();
@@ -221,7 +223,8 @@ fn tenant(http: &HttpRequest<'_>) -> Result<Option<Tenant>, Problem> {
     };
     if own.is_some() {
         return Err(Problem::invalid(
-            "the query parameter \"tenant\" is for admins of the cluster: leave it out, and the key is one of your own tenant",
+            "the query parameter \"tenant\" is only for cluster admins: omit it to create a key \
+             for your own tenant",
         ));
     }
     let tenant = name.parse::<Tenant>();
@@ -256,14 +259,14 @@ fn limit_in(query: &Query) -> Result<Option<RateLimit>, Problem> {
         number.ok_or_else(|| {
             let most = limits::REQUEST_RATE_MAX;
             Problem::invalid(format!(
-                "the query parameter {name:?} is {given}: use at most {most}, or leave it out"
+                "the query parameter {name:?} is {given}: use at most {most}, or omit it"
             ))
         })
     };
     let (rate, burst) = (number("rate")?, number("burst")?);
     if rate == 0 && burst > 0 {
         return Err(Problem::invalid(
-            "the query parameter \"burst\" limits nothing by itself: add \"rate\"",
+            "the query parameter \"burst\" has no effect without a rate: add \"rate\"",
         ));
     }
     Ok(RateLimit::new(rate, burst))
@@ -280,7 +283,10 @@ pub(super) async fn limit(api: &Api, http: &HttpRequest<'_>) -> Result<Response<
 
 pub(super) async fn set_policy(api: &Api, http: &HttpRequest<'_>) -> Result<Response<Body>, Problem> {
     let policy = policy_in(http.body)?.ok_or_else(|| {
-        Problem::invalid("the body has no \"policy\": give it one, or null, which lets the key do all that its role allows")
+        Problem::invalid(
+            "the body has no \"policy\": provide a policy, or null to grant the key the full \
+             permissions of its role",
+        )
     })?;
     let (admin, id) = (&http.caller.grant, id(http)?);
     let changing = api.region.change_access_key(admin, id, |key| {
@@ -324,8 +330,6 @@ fn id(http: &HttpRequest<'_>) -> Result<AccessKeyId, Problem> {
     let text = path::decoded("key", http.names[0])?;
     AccessKeyId::parse(&text).ok_or_else(|| {
         // It may be a secret that was pasted to the wrong place.
-        Problem::invalid(
-            "in the path: this is no name of a key, which has 20 of the digits 0 to 9 and a to f",
-        )
+        Problem::invalid("in the path: invalid access key ID: expected 20 lowercase hexadecimal digits")
     })
 }

@@ -31,15 +31,15 @@ pub(in crate::api) const ENDPOINTS: &[Endpoint] = &[
     Endpoint::new(
         Get,
         "/v1/cluster/status",
-        "Reads the state of this node and its links, or of a node of another region, which is asked.",
+        "Returns the status of this node and its links, or of a node in another region.",
         Handler::Operators("cluster.status", |api, http| Box::pin(status::get(api, http))),
     )
     .query(REGION)
-    .answers(200, "The state", json::<status::Status>()),
+    .answers(200, "The node status", json::<status::Status>()),
     Endpoint::new(
         Get,
         "/v1/cluster/digest",
-        "Reads the digest and the vectors of all partitions, of this region or of another one, which is asked.",
+        "Returns the digest and version vector of every partition in this region or another region.",
         Handler::Operators("cluster.digest", |api, http| Box::pin(digest::get(api, http))),
     )
     .query(REGION)
@@ -47,34 +47,39 @@ pub(in crate::api) const ENDPOINTS: &[Endpoint] = &[
     Endpoint::new(
         Get,
         "/v1/cluster/scrub",
-        "Tells how far this node is with reading all its rows again.",
+        "Returns the progress of this node's scrub.",
         Handler::Operators("scrub.get", |api, _| Box::pin(scrub::get(api))),
     )
-    .answers(200, "How far it is", json::<scrub::Scrub>()),
+    .answers(200, "The scrub progress", json::<scrub::Scrub>()),
     Endpoint::new(
         Post,
         "/v1/cluster/scrub",
-        "Lets it read all its rows at once and compare them with other regions. It has when `is_hurried` is false again.",
+        "Starts an unthrottled scrub that reads all of this node's rows and compares them with \
+         other regions. The scrub is complete when `is_hurried` is false again.",
         Handler::Operators("scrub.begin", |api, http| Box::pin(scrub::begin(api, http))),
     )
-    .query(&[Text("trust", "Where regions differ, the rows of this one are right")])
-    .answers(202, "It does", json::<scrub::Scrub>()),
+    .query(&[Text(
+        "trust",
+        "The region to treat as authoritative if regions disagree",
+    )])
+    .answers(202, "The scrub has started", json::<scrub::Scrub>()),
     Endpoint::new(
         Get,
         "/v1/cluster/config",
-        "Tells which configuration this node runs with.",
+        "Returns this node's active configuration.",
         Handler::Operators("config.get", |api, _| Box::pin(configuration::get(api))),
     )
     .answers(200, "The configuration", json::<configuration::Configuration>()),
     Endpoint::new(
         Post,
         "/v1/cluster/config/reload",
-        "Reads regions.toml again. What it says is checked at once, and put into force within seconds; requests wait meanwhile.",
+        "Reloads regions.toml. The file is validated immediately and applied within seconds. \
+         Requests wait while it is being applied.",
         Handler::Operators("config.reload", |api, _| Box::pin(configuration::reload(api))),
     )
     .answers(
         202,
-        "It is put into force, where it is different",
+        "Any changes are being applied",
         json::<configuration::Configuration>(),
     ),
     Endpoint::new(
@@ -87,73 +92,105 @@ pub(in crate::api) const ENDPOINTS: &[Endpoint] = &[
     Endpoint::new(
         Post,
         "/v1/cluster/nodes/{node}/add",
-        "Lets a node of regions.toml take part in this region; one that was drained, again. It gets copies of its partitions first.",
-        Handler::Operators("node.add", |api, http| Box::pin(nodes::change(api, http, NodeChange::Add))),
+        "Adds a node listed in regions.toml to this region, or reactivates a drained node. The \
+         node first receives replicas of its partitions.",
+        Handler::Operators("node.add", |api, http| {
+            Box::pin(nodes::change(api, http, NodeChange::Add))
+        }),
     )
-    .answers(204, "Agreed on, also if it was", Content::Nothing),
+    .answers(
+        204,
+        "The change is committed, or was already in effect",
+        Content::Nothing,
+    ),
     Endpoint::new(
         Post,
         "/v1/cluster/nodes/{node}/drain",
-        "Lets a node lead nothing, and vote only where there are too few others: before maintenance. It keeps its copies.",
-        Handler::Operators("node.drain", |api, http| Box::pin(nodes::change(api, http, NodeChange::Drain))),
+        "Drains a node for maintenance. The node keeps its replicas, but leads no partitions and \
+         votes only if there are too few other voters.",
+        Handler::Operators("node.drain", |api, http| {
+            Box::pin(nodes::change(api, http, NodeChange::Drain))
+        }),
     )
-    .answers(204, "Agreed on, also if it was", Content::Nothing),
+    .answers(
+        204,
+        "The change is committed, or was already in effect",
+        Content::Nothing,
+    ),
     Endpoint::new(
         Post,
         "/v1/cluster/nodes/{node}/remove",
-        "Takes a node out of this region, whether it runs or not.",
+        "Removes a node from this region, whether or not it is running.",
         Handler::Operators("node.remove", |api, http| Box::pin(nodes::remove(api, http))),
     )
     .query(&[Text(
         "fewer_copies",
-        "`true`: also where partitions have fewer copies then than they should",
+        "If `true`, removes the node even if that leaves partitions under-replicated",
     )])
-    .answers(204, "Agreed on, also if it was", Content::Nothing),
+    .answers(
+        204,
+        "The change is committed, or was already in effect",
+        Content::Nothing,
+    ),
     Endpoint::new(
         Post,
         "/v1/cluster/links/{region}/pause",
-        "Stops sending to and taking from a region. Survives a restart. Nothing is lost: both sides keep what the other needs.",
+        "Pauses replication to and from a region. The pause persists across restarts. No data is \
+         lost, because both sides retain the pending changes.",
         Handler::Operators("link.pause", |api, http| Box::pin(set_paused(api, http, true))),
     )
-    .answers(204, "Paused, also if it was", Content::Nothing),
+    .answers(204, "Paused, or was already paused", Content::Nothing),
     Endpoint::new(
         Post,
         "/v1/cluster/links/{region}/resume",
-        "Sends to and takes from a region again.",
+        "Resumes replication to and from a region.",
         Handler::Operators("link.resume", |api, http| Box::pin(set_paused(api, http, false))),
     )
-    .answers(204, "Resumed, also if it was not paused", Content::Nothing),
+    .answers(204, "Resumed, or was not paused", Content::Nothing),
     Endpoint::new(
         Get,
         "/v1/cluster/keys",
-        "Lists the keys of clients, also those that were revoked. Their secrets are not shown.",
+        "Lists access keys, including revoked keys. Secrets are not returned.",
         Handler::Admins("key.list", |api, http| Box::pin(keys::list(api, http))),
     )
     .headers(&[Text(
         "Atoll-Session",
-        "As a change of a key was answered: a region that has not heard of that names itself in `unconfirmed`",
+        "The session token returned by a key change. A region that has not received the change \
+         lists itself in `unconfirmed`",
     )])
-    .answers(200, "The keys", json::<keys::AccessKeys>()),
+    .answers(200, "The access keys", json::<keys::AccessKeys>()),
     Endpoint::new(
         Post,
         "/v1/cluster/keys",
-        "Makes a key for a client. The body may have its policy.",
+        "Creates an access key. The body may contain a policy.",
         Handler::Admins("key.create", |api, http| Box::pin(keys::create(api, http))),
     )
     .takes("the body", KEY_BODY_BYTES_MAX, json::<keys::KeyPolicy<'_>>())
     .query(&[
-        Text("name", "What people call it"),
+        Text("name", "Human-readable name"),
         Text("role", "`reader`, `writer` or `admin`"),
-        Text("tenant", "Whose it is. The admins of a tenant leave it out, and make keys of their own"),
-        Text("namespaces", "Only for the data of these, with commas between them, as its holder names them; all if absent"),
+        Text(
+            "tenant",
+            "The tenant that owns the key. Tenant admins must omit this; their keys belong to \
+             their own tenant",
+        ),
+        Text(
+            "namespaces",
+            "Comma-separated namespaces to restrict the key to, relative to the key's tenant. \
+             Defaults to all namespaces",
+        ),
         RATE,
         BURST,
     ])
-    .answers(201, "The key, with the secret that nobody can show again", json::<keys::ChangedKey>()),
+    .answers(
+        201,
+        "The access key and its secret, which cannot be retrieved again",
+        json::<keys::ChangedKey>(),
+    ),
     Endpoint::new(
         Post,
         "/v1/cluster/keys/{id}/limit",
-        "Changes how often a key may be used in each region. Without `rate` it has no limit any more.",
+        "Sets the per-region rate limit of an access key. Omit `rate` to remove the limit.",
         Handler::Admins("key.limit", |api, http| Box::pin(keys::limit(api, http))),
     )
     .query(&[RATE, BURST])
@@ -161,7 +198,7 @@ pub(in crate::api) const ENDPOINTS: &[Endpoint] = &[
     Endpoint::new(
         Post,
         "/v1/cluster/keys/{id}/policy",
-        "Changes what a key may do of what its role allows.",
+        "Sets the policy that restricts an access key's role.",
         Handler::Admins("key.policy", |api, http| Box::pin(keys::set_policy(api, http))),
     )
     .takes("the body", KEY_BODY_BYTES_MAX, json::<keys::KeyPolicy<'_>>())
@@ -169,49 +206,63 @@ pub(in crate::api) const ENDPOINTS: &[Endpoint] = &[
     Endpoint::new(
         Post,
         "/v1/cluster/keys/{id}/rotate",
-        "Gives a key another secret. The last one stays good for a while, those before it end.",
+        "Rotates the secret of an access key. The previous secret remains valid for the overlap \
+         period, and older secrets expire immediately.",
         Handler::Admins("key.rotate", |api, http| Box::pin(keys::rotate(api, http))),
     )
-    .query(&[Text("overlap_seconds", "How long the last secret stays good: 0 to 7776000; 86400 if absent")])
-    .answers(200, "The secret, which nobody can show again", json::<keys::ChangedKey>()),
+    .query(&[Text(
+        "overlap_seconds",
+        "Number of seconds the previous secret remains valid, from 0 to 7776000. Defaults to 86400",
+    )])
+    .answers(
+        200,
+        "The new secret, which cannot be retrieved again",
+        json::<keys::ChangedKey>(),
+    ),
     Endpoint::new(
         Post,
         "/v1/cluster/keys/{id}/revoke",
-        "Ends a key for good: here at once, in other regions as soon as they hear of it.",
+        "Permanently revokes an access key. Takes effect immediately in this region, and in \
+         other regions once the change is replicated.",
         Handler::Admins("key.revoke", |api, http| Box::pin(keys::revoke(api, http))),
     )
-    .answers(200, "Revoked, also if it was", json::<keys::ChangedKey>()),
+    .answers(200, "Revoked, or was already revoked", json::<keys::ChangedKey>()),
     Endpoint::new(
         Get,
         "/v1/cluster/audit",
-        "Tells how the audit logs of all nodes end, as far as all nodes were told. `atoll audit verify` compares a log with that.",
+        "Returns the last published head of each node's audit log. `atoll audit verify` checks a \
+         log against its head.",
         Handler::Operators("audit.heads", |api, _| Box::pin(audit::heads(api))),
     )
-    .answers(200, "The last lines", json::<audit::AuditHeads>()),
+    .answers(200, "The audit log heads", json::<audit::AuditHeads>()),
     Endpoint::new(
         Get,
         "/v1/cluster/conflicts",
-        "Reads the ledger of this region, oldest first.",
+        "Lists this region's conflict log, oldest first.",
         Handler::Admins("conflict.list", |api, http| Box::pin(conflicts::get(api, http))),
     )
     .query(&[
         Text(
             "namespace",
-            "Only those of this namespace; `acme/`: of all that the tenant `acme` has; `_system`: of the store's own records, such as the settings of namespaces, whose keys begin \
-                with the name of their namespace. Tenants get their own alone",
+            "Filters by namespace. `acme/` selects all namespaces of the tenant `acme`. \
+             `_system` selects system records, such as namespace settings, whose keys start with \
+             the namespace name. Tenants see only their own conflicts",
         ),
-        Text("after", "Only what comes after this: the `next` of the page before"),
+        Text(
+            "after",
+            "Pagination cursor: the `next` value of the previous page",
+        ),
         Number(
             "limit",
-            "At most so many; 100 if absent. More than 1000 are never answered at once",
+            "Maximum number of results. Defaults to 100 and is capped at 1000",
         ),
     ])
-    .answers(200, "A page of the ledger", json::<conflicts::Conflicts>()),
+    .answers(200, "A page of the conflict log", json::<conflicts::Conflicts>()),
 ];
 
 const REGION: &[Parameter] = &[Text(
     "region",
-    "The region that is meant; that of the node if absent",
+    "The region to query. Defaults to this node's region",
 )];
 
 /// A policy, with some room around it.
@@ -219,11 +270,11 @@ const KEY_BODY_BYTES_MAX: usize = limits::POLICY_BYTES_MAX + 1024;
 
 const RATE: Parameter = Number(
     "rate",
-    "How many requests may be made with the key in each second, in each region: at most 1000000; no limit if absent",
+    "Maximum number of requests per second in each region, up to 1000000. Unlimited if omitted",
 );
 const BURST: Parameter = Number(
     "burst",
-    "How many of them may come at once after a pause; as many as in a second if absent",
+    "Maximum number of requests in a burst. Defaults to `rate`",
 );
 
 /// Stops the link to the region in the path, or goes on with it.

@@ -28,13 +28,17 @@ use crate::model::request::{Applied, Operation, Precondition, Transaction, Write
 pub(super) const ENDPOINTS: &[Endpoint] = &[Endpoint::new(
     Verb::Post,
     "/v1/data/{namespace}/batch",
-    "Makes several writes, all or none.\n\n\
-    All keys must be in one group: they have the same `{tag}`. In every region they become visible together. A precondition that \
-    does not hold refuses the whole batch.",
+    "Applies several writes atomically.\n\nAll keys must be in one group, meaning they share the \
+     same `{tag}`. The writes become visible together in every region. If any precondition fails, \
+     the whole batch is rejected.",
     Handler::Batch,
 )
-.takes("the body", limits::BATCH_BODY_BYTES_MAX, json::<BatchRequest<'_>>())
-.answers(200, "What each operation did", json::<BatchAnswer>())];
+.takes(
+    "the body",
+    limits::BATCH_BODY_BYTES_MAX,
+    json::<BatchRequest<'_>>(),
+)
+.answers(200, "The result of each operation", json::<BatchAnswer>())];
 
 /// Writes that are made all or not at all: at most 1000 changes, 4 MiB, keys of one group.
 #[derive(Debug, Deserialize, ToSchema)]
@@ -156,7 +160,7 @@ pub(super) fn writes(
     let batch: BatchRequest<'_> = body::parse_object(http.body)?;
     if batch.operations.is_empty() {
         return Err(Problem::invalid(
-            "in the body, operations is empty: a batch has at least one operation",
+            "in the body, operations is empty: a batch requires at least one operation",
         ));
     }
     request::check_count(batch.operations.len())?;
@@ -178,8 +182,9 @@ fn check_group(first: &Key, key: &Key) -> Result<(), Problem> {
     }
     let (group, first_group) = (hashed_part(key.as_str()), hashed_part(first.as_str()));
     Err(Problem::invalid(format!(
-        "its key {:?} is in group {group:?}, that of operations[0] in group {first_group:?}: all keys of a batch must be in \
-         one group; give them the same tag in braces, as in {{{first_group}}}:name",
+        "key {:?} is in group {group:?}, but operations[0] is in group {first_group:?}: all keys \
+         of a batch must be in one group; give them the same tag in braces, as in \
+         {{{first_group}}}:name",
         key.as_str()
     )))
 }
@@ -198,7 +203,9 @@ fn write(
     let context = shared.context.as_deref().map(|text| {
         let context = siblings::parse_context(text).filter(|_| record_type == RecordType::Register);
         context.ok_or_else(|| {
-            Problem::invalid("context is not a context: pass on the Atoll-Context of the answer to a read of this register")
+            Problem::invalid(
+                "context is invalid: use the Atoll-Context header returned by a read of this register",
+            )
         })
     });
     let operation = make(&Given::entry(http, entry, context.transpose()?, now))?;
@@ -207,7 +214,8 @@ fn write(
     let write = WriteRequest::new(namespace.clone(), key, precondition, operation);
     if write.precondition != Precondition::None && write.row().is_none() {
         return Err(Problem::invalid(format!(
-            "if_match and if_none_match are about one member or field of a {}, and it names {}: give each an operation of its own",
+            "if_match and if_none_match apply to one member or field of a {}, but the operation \
+             targets {}: use a separate operation for each",
             shared.r#type,
             write.operation.changes_max()
         )));
@@ -232,7 +240,7 @@ fn unknown(name: &str, op: &str) -> Problem {
         types.dedup();
         format!("type is {name:?}: use one of {}", types.join(", "))
     } else {
-        format!("op is {op:?}: of a {name} use {}", known.join(" or "))
+        format!("op is {op:?}: for a {name}, use {}", known.join(" or "))
     })
 }
 
@@ -251,12 +259,12 @@ pub(super) fn own_fields<'a, T: Deserialize<'a>>(entry: &'a RawValue) -> Result<
 
 fn parsed<T>(entry: &RawValue, parsed: Result<T, serde_json::Error>) -> Result<T, Problem> {
     if entry.get().starts_with('[') {
-        return Err(Problem::invalid("it must be an object, not an array"));
+        return Err(Problem::invalid("the operation must be an object, not an array"));
     }
     parsed.map_err(|error| {
         // Its line and column count from the beginning of the operation, which nobody sees.
         let said = error.to_string();
         let said = said.split(" at line ").next().unwrap_or_default();
-        Problem::invalid(format!("it is not the JSON that is expected: {said}"))
+        Problem::invalid(format!("unexpected JSON: {said}"))
     })
 }

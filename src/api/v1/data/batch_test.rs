@@ -38,7 +38,11 @@ async fn a_batch_does_all_and_tells_what_each_operation_did() {
     assert_eq!(results[2]["value"], 3);
     assert_eq!(results[3]["value"], 2);
     assert_ne!(results[2]["etag"], results[3]["etag"]);
-    assert_eq!(results[4].get("etag"), None, "it is for several members");
+    assert_eq!(
+        results[4].get("etag"),
+        None,
+        "the operation targets several members"
+    );
     for (position, name, count) in [
         (4, "added", 2),
         (4, "removed", 0),
@@ -48,7 +52,7 @@ async fn a_batch_does_all_and_tells_what_each_operation_did() {
         assert_eq!(results[position][name], count, "{position} {name}");
     }
     for nothing in &results[6..] {
-        assert_eq!(nothing["version"], Value::Null, "there was nothing to take away");
+        assert_eq!(nothing["version"], Value::Null, "there was nothing to remove");
     }
     assert!(version(0) < version(1) && version(1) < version(2));
     assert_eq!(answer.header("atoll-version"), version(5));
@@ -118,7 +122,7 @@ async fn keys_of_several_groups_are_refused_with_the_groups() {
     let add = |key: &str| json!({"op": "add", "type": "counter", "key": key, "add": 1});
     for (one, other) in [("{u}:a", "{v}:a"), ("a", "b"), ("{}a", "{}b"), ("{u}:a", "u}:a")] {
         let operations = json!([add(one), add(one), add(other)]);
-        refused(&server, operations, "operations[2]: its key").await;
+        refused(&server, operations, "operations[2]: key \"").await;
     }
     let operations = json!([add("{u42}:a"), add("b")]);
     refused(&server, operations, "as in {u42}:name").await;
@@ -128,8 +132,8 @@ async fn keys_of_several_groups_are_refused_with_the_groups() {
 
 /// Operation and type, fields of its own, and what is said of it.
 const WRONG: [(&str, &str, &str); 22] = [
-    ("incr counter", r#","add":1"#, "of a counter use add or delete"),
-    ("put set", "", "of a set use update"),
+    ("incr counter", r#","add":1"#, "for a counter, use add or delete"),
+    ("put set", "", "for a set, use update"),
     ("put list", "", "use one of register, counter"),
     ("add counter", r#","add":1,"by":1"#, "unknown field `by`"),
     ("add counter", "", "missing field `add`"),
@@ -137,7 +141,7 @@ const WRONG: [(&str, &str, &str); 22] = [
     ("add counter", r#","add":1,"context":"-""#, "context"),
     ("put register", "", "value_base64"),
     ("put register", r#","value":"a","value_base64":"YQ==""#, "either"),
-    ("put register", r#","value_base64":"!""#, "no base64"),
+    ("put register", r#","value_base64":"!""#, "not valid base64"),
     ("put register", r#","value":"","ttl_seconds":0"#, "ttl_seconds"),
     (
         "put register",
@@ -160,9 +164,9 @@ const WRONG: [(&str, &str, &str); 22] = [
     (
         "update set",
         r#","add":["a","b"],"if_none_match":"*""#,
-        "of a set, and it names 2",
+        "of a set, but the operation targets 2",
     ),
-    ("update set", r#","if_match":"*""#, "it names 0"),
+    ("update set", r#","if_match":"*""#, "the operation targets 0"),
     (
         "update map",
         r#","set":{"a":1},"remove":["b"],"if_match":"*""#,
@@ -187,7 +191,7 @@ async fn a_wrong_operation_is_named_with_what_would_be_right() {
         (r#"{"op":"add","type":"counter","key":"","add":1}"#, "1 to 1024"),
         (r#"{"op":"add","type":"counter","add":1}"#, "missing field `key`"),
         (r#"["put","register","k"]"#, "must be an object"),
-        (r#""put""#, "not the JSON"),
+        (r#""put""#, "unexpected JSON"),
     ] {
         wrong.push((operation.to_owned(), saying));
     }
@@ -200,7 +204,7 @@ async fn a_wrong_operation_is_named_with_what_would_be_right() {
         (r#"{"operations":[]}"#, "at least one"),
         (r#"{"operations":[],"more":1}"#, "unknown field `more`"),
         ("[]", "must be an object"),
-        ("", "not the JSON"),
+        ("", "invalid JSON body"),
     ] {
         let answer = server.body(BATCH, body).await;
         answer.problem_saying(400, "invalid_request", saying);
@@ -228,7 +232,7 @@ async fn batches_over_the_limits_are_refused_before_anything_is_done() {
     let value = "x".repeat(limits::VALUE_BYTES_MAX + 1);
     let too_large = json!([{"op": "put", "type": "register", "key": "k", "value": value}]);
     for (operations, saying) in [
-        (large(5), "what the request writes"),
+        (large(5), "the data to write"),
         (too_large, "operations[0]: the value"),
     ] {
         let body = json!({ "operations": operations }).to_string();
@@ -268,7 +272,11 @@ async fn members_fields_and_counters_have_preconditions_and_tags() {
     let answer = server.json(BATCH, operations(tag)).await;
     let etag = |position: usize| answer["results"][position]["etag"].as_str();
     assert!(etag(0).is_some());
-    assert_eq!((etag(1), etag(4)), (None, None), "they are gone");
+    assert_eq!(
+        (etag(1), etag(4)),
+        (None, None),
+        "removed items have no entity tag"
+    );
     let read = server.call("GET /v1/data/shop/maps/k/f").await.expect(200);
     assert_eq!(Some(read.header("etag")), etag(2));
     let again = server.body(BATCH, operations(tag)).await;

@@ -26,7 +26,7 @@ pub(super) const ENDPOINTS: &[Endpoint] = &[
     Endpoint::new(
         Post,
         KEY,
-        "Adds to a counter, and answers its value after that.",
+        "Adds to a counter and returns the new value.",
         Handler::Write(Counter, "add", add),
     )
     .takes("the body", limits::REQUEST_BODY_BYTES_MAX, json::<Addition>())
@@ -34,14 +34,15 @@ pub(super) const ENDPOINTS: &[Endpoint] = &[
     Endpoint::new(
         Get,
         KEY,
-        "Reads a counter: 0 if it does not exist.",
+        "Reads a counter. Returns 0 if it does not exist.",
         Handler::Read(Counter, show),
     )
     .answers(200, "The value in this region", json::<CounterValue>()),
     Endpoint::new(
         Delete,
         KEY,
-        "Sets what this region has seen of a counter to 0, as if it never existed. Additions that it has not seen stay.",
+        "Resets a counter by removing all additions that this region has observed. Concurrent \
+         additions in other regions are preserved.",
         Handler::Write(Counter, "delete", reset),
     )
     .answers(204, "Reset", Content::Nothing),
@@ -78,7 +79,10 @@ pub(super) fn text_of_large(value: i128) -> Option<String> {
 fn value_schema() -> Object {
     ObjectBuilder::new()
         .schema_type(Type::Integer)
-        .description(Some("The value in this region; it may have more than 64 bits: beyond ±(2^53 - 1) `value_text` has it too"))
+        .description(Some(
+            "The value in this region. May exceed 64 bits. Beyond ±(2^53 - 1), it is also \
+             returned in `value_text`",
+        ))
         .build()
 }
 

@@ -26,7 +26,11 @@ async fn counters_add_read_and_reset() {
         server.call("DELETE /v1/data/shop/counters/k").await.expect(204);
         assert_eq!(server.json(GET, "").await, json!({"value": 0}));
         let nothing = json!({"keys": [], "next": null});
-        assert_eq!(server.json(KEYS, "").await, nothing, "as if it never was");
+        assert_eq!(
+            server.json(KEYS, "").await,
+            nothing,
+            "a reset counter is not listed"
+        );
     }
 }
 

@@ -109,7 +109,7 @@ mod tests {
 
     #[test]
     fn what_another_node_does_not_allow_takes_another_key_or_one_at_all() {
-        let why = || "this takes the role writer".to_owned();
+        let why = || "this requires the writer role".to_owned();
         for (refused, status) in [
             (RegionError::NotAllowed(why()), 403),
             (RegionError::KeyNeeded(why()), 401),

@@ -31,13 +31,13 @@ pub(super) const ENDPOINTS: &[Endpoint] = &[
     .answers(204, "Written", Content::Nothing),
     Endpoint::new(Get, KEY, "Reads a flag.", Handler::Read(Flag, show)).answers(
         200,
-        "What it is in this region",
+        "The flag's state in this region",
         json::<State>(),
     ),
     Endpoint::new(
         Delete,
         KEY,
-        "Deletes a flag, also if it is absent.",
+        "Deletes a flag. Succeeds even if the flag does not exist.",
         Handler::Write(Flag, "delete", delete),
     )
     .answers(204, "Deleted, or was absent", Content::Nothing),

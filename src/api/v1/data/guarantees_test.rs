@@ -103,7 +103,11 @@ async fn reads_say_how_old_they_can_be_and_refuse_what_is_too_old() {
     let server = TestServer::start().await;
     server.body(PUT, "x").await.expect(204);
     let unknown = server.call(GET).await.expect(200);
-    assert_eq!(unknown.header("atoll-staleness-ms"), "", "nobody was heard yet");
+    assert_eq!(
+        unknown.header("atoll-staleness-ms"),
+        "",
+        "no peer has reported yet"
+    );
     heard_40_ms_ago(&server).await;
     let read = server.call(GET).await.expect(200);
     assert_eq!(read.header("atoll-staleness-ms"), "41", "rounded up");
@@ -116,7 +120,7 @@ async fn reads_say_how_old_they_can_be_and_refuse_what_is_too_old() {
     answer.problem_saying(
         503,
         "unavailable",
-        "older than the 40 ms of Atoll-Max-Staleness-Ms",
+        "staler than the 40 ms allowed by Atoll-Max-Staleness-Ms",
     );
 }
 
@@ -128,7 +132,7 @@ async fn a_region_may_say_how_old_reads_can_be_where_the_client_does_not() {
     let hurried = [("Atoll-Timeout-Ms", "20")];
     heard_40_ms_ago(&server).await;
     let answer = server.send(GET, &hurried, "").await;
-    answer.problem_saying(503, "unavailable", "which this region allows");
+    answer.problem_saying(503, "unavailable", "allowed by this region's max_staleness_ms");
     heard_40_ms_ago(&server).await;
     let longer = [("Atoll-Max-Staleness-Ms", "41"), ("Atoll-Timeout-Ms", "20")];
     server.send(GET, &longer, "").await.expect(200);

@@ -77,7 +77,8 @@ pub(crate) fn value_text(body: &Bytes, field: &str, value: &RawValue) -> Result<
         let said = error.to_string();
         let said = said.split(" at line ").next().unwrap_or_default();
         let detail = format!(
-            "the value of field {field:?} is JSON that not everybody can read: {said} at line {line} column {column}"
+            "the value of field {field:?} is not interoperable JSON: {said} at line {line} \
+             column {column}"
         );
         let problem = Problem::invalid(detail);
         problem.with("line", line.into()).with("column", column.into())
@@ -94,7 +95,7 @@ impl Levels {
         let left = self.0.checked_sub(1).map(Self);
         left.ok_or_else(|| {
             E::custom(format_args!(
-                "more than {} arrays and objects inside each other",
+                "more than {} nested arrays and objects",
                 limits::JSON_DEPTH_MAX
             ))
         })
@@ -190,10 +191,7 @@ mod tests {
     #[test]
     fn what_a_strict_parser_refuses_is_refused_with_its_place() {
         for (body, expected) in [
-            (
-                "{\"f\": \"\\ud83d\"}",
-                "\"f\" is JSON that not everybody can read: ",
-            ),
+            ("{\"f\": \"\\ud83d\"}", "\"f\" is not interoperable JSON: "),
             ("{\"f\": \"\\ud83d x\"}", " at line 1 column 1"),
             ("{\"f\": \"\\ude00\"}", "lone"),
             ("{\"f\": {\"\\ud83d\": 1}}", "line 1"),
@@ -234,7 +232,7 @@ mod tests {
             nested(limits::JSON_DEPTH_MAX, open, close).unwrap();
             for levels in [limits::JSON_DEPTH_MAX + 1, 100_000] {
                 let refused = nested(levels, open, close).unwrap_err();
-                assert!(refused.contains("more than 100 arrays"), "{refused}");
+                assert!(refused.contains("more than 100 nested arrays"), "{refused}");
             }
         }
     }

@@ -29,22 +29,38 @@ pub(super) const ENDPOINTS: &[Endpoint] = &[
     Endpoint::new(
         Post,
         KEY,
-        "Sets and removes fields of a map, all at once. A field that is both set and removed is in the map afterwards.",
+        "Atomically sets and removes fields of a map. A field that is both set and removed \
+         remains in the map.",
         Handler::Write(Map, "update", update),
     )
-    .takes("the body", limits::REQUEST_BODY_BYTES_MAX, json::<MapUpdate<'_>>())
-    .answers(200, "What was set and what went", json::<OperationEffect>()),
+    .takes(
+        "the body",
+        limits::REQUEST_BODY_BYTES_MAX,
+        json::<MapUpdate<'_>>(),
+    )
+    .answers(
+        200,
+        "The number of fields set and removed",
+        json::<OperationEffect>(),
+    ),
     Endpoint::new(
         Get,
         KEY,
-        "Reads the fields of a map, in byte order: none if it was never touched. A page ends early where values are large.",
+        "Lists the fields of a map in byte order. A map that was never written is empty. Pages \
+         may be shorter if values are large.",
         Handler::Read(Map, show),
     )
     .query(PAGE)
     .answers(200, "A page of fields", json::<Fields>()),
-    Endpoint::new(Get, FIELD, "Reads a field of a map.", Handler::Read(Map, show_field)).answers(
+    Endpoint::new(
+        Get,
+        FIELD,
+        "Reads a field of a map.",
+        Handler::Read(Map, show_field),
+    )
+    .answers(
         200,
-        "Its value, as it was sent",
+        "The value, exactly as written",
         Content::Other("application/json"),
     ),
     Endpoint::new(
@@ -53,15 +69,19 @@ pub(super) const ENDPOINTS: &[Endpoint] = &[
         "Sets a field of a map to a JSON value, at most 100 levels deep.",
         Handler::Write(Map, "", put_field),
     )
-    .takes("the value", limits::VALUE_BYTES_MAX, Content::Other("application/json"))
+    .takes(
+        "the value",
+        limits::VALUE_BYTES_MAX,
+        Content::Other("application/json"),
+    )
     .answers(204, "Set", Content::Nothing),
     Endpoint::new(
         Delete,
         FIELD,
-        "Removes a field from a map, also if it is not there.",
+        "Removes a field from a map. Succeeds even if the field does not exist.",
         Handler::Write(Map, "", delete_field),
     )
-    .answers(204, "It is not in the map", Content::Nothing),
+    .answers(204, "Removed, or was absent", Content::Nothing),
     Endpoint::keys("/v1/data/{namespace}/maps", Map),
 ];
 
@@ -81,7 +101,10 @@ struct MapUpdate<'a> {
 
 /// A page of a map.
 #[derive(Debug, ToSchema)]
-#[expect(dead_code, reason = "describes the answer, which is put together from texts")]
+#[expect(
+    dead_code,
+    reason = "only provides the schema; the response is assembled from raw JSON"
+)]
 struct Fields {
     /// Fields and their values, in byte order.
     fields: std::collections::BTreeMap<String, serde_json::Value>,
@@ -168,7 +191,7 @@ fn page_text(page: &FieldPage) -> Vec<u8> {
 }
 
 fn write_json<T: Serialize>(text: &mut Vec<u8>, value: &T) {
-    serde_json::to_writer(text, value).expect("texts always serialise into memory");
+    serde_json::to_writer(text, value).expect("serializing strings to memory cannot fail");
 }
 
 fn json_text(text: impl Into<Body>) -> Response<Body> {

@@ -44,28 +44,35 @@ pub(super) const ENDPOINTS: &[Endpoint] = &[
     Endpoint::new(
         Put,
         "/v1/data/{namespace}",
-        "Configures a namespace.\n\n\
-        What the body leaves out stays as it is, and null sets it back to its default. The configuration replicates to all regions.\n\n\
-        `acme/` (in paths `acme%2F`) stands for all that the tenant `acme` has. It has quotas, `rate` and `burst`, and no other settings. Keys of the tenant read them as `/`, and \
-        cannot change them.",
+        "Configures a namespace.\n\nOmitted settings are left unchanged, and null resets a \
+         setting to its default. The configuration replicates to all regions.\n\n`acme/` \
+         (`acme%2F` in paths) refers to the whole tenant `acme` and supports only quotas, `rate` \
+         and `burst`. The tenant's own access keys can read these settings as `/` but cannot \
+         change them.",
         Handler::Namespaces("namespace.configure", |api, http| Box::pin(put(api, http))),
     )
-    .takes("the body", limits::REQUEST_BODY_BYTES_MAX, json::<NamespaceSettingsChange>())
-    .answers(200, "The configuration from now on", json::<NamespaceSettings>()),
+    .takes(
+        "the body",
+        limits::REQUEST_BODY_BYTES_MAX,
+        json::<NamespaceSettingsChange>(),
+    )
+    .answers(200, "The updated configuration", json::<NamespaceSettings>()),
     Endpoint::new(
         Get,
         "/v1/data/{namespace}",
-        "Reads the configuration of a namespace, and how much it takes. One that was never configured has the defaults.",
+        "Returns the configuration and usage of a namespace. An unconfigured namespace has the \
+         default settings.",
         Handler::Namespaces("namespace.get", |api, http| Box::pin(get(api, http))),
     )
-    .answers(200, "Its configuration", json::<NamespaceSettings>()),
+    .answers(200, "The configuration", json::<NamespaceSettings>()),
     Endpoint::new(
         Get,
         "/v1/data",
-        "Lists the namespaces that were configured or hold data, and how much they take, as far as the key allows to read them.",
+        "Lists the namespaces that are configured or hold data, with their usage. Only \
+         namespaces that the access key may read are included.",
         Handler::Namespaces("namespace.list", |api, http| Box::pin(list(api, http))),
     )
-    .answers(200, "The namespaces, in order", json::<NamespaceNames>()),
+    .answers(200, "The namespaces, sorted by name", json::<NamespaceNames>()),
 ];
 
 /// How a namespace is configured.

@@ -89,8 +89,8 @@ async fn what_is_left_out_stays_and_null_sets_it_back() {
 async fn wrong_configurations_are_refused() {
     let server = TestServer::start().await;
     for (body, expected) in [
-        ("", "the body"),
-        ("[]x", "the body"),
+        ("", "invalid JSON body"),
+        ("[]x", "invalid JSON body"),
         (r#"{"policy": "lww"}"#, "unknown field `policy`"),
         (r#"{"conflict_policy": "newest"}"#, "\"newest\""),
         (
@@ -276,7 +276,10 @@ async fn what_another_region_has_configured_is_known_here_before_the_answer() {
         (504, &json!(true))
     );
     let detail = problem["detail"].as_str().unwrap();
-    assert!(detail.contains("eu-west has changed"), "{detail}");
+    assert!(
+        detail.contains("eu-west changed the namespace configuration"),
+        "{detail}"
+    );
     assert_eq!(problem["session"], token("test", "eu-west", 1001));
 }
 
@@ -306,7 +309,7 @@ async fn a_first_home_whose_decider_cannot_be_reached_is_not_set_but_by_force() 
         .await
         .expect(200);
     let answer = server.body("PUT /v1/data/shop", FIRST_HOME).await;
-    answer.problem_saying(503, "unavailable", "eu-west, the home region of the namespace");
+    answer.problem_saying(503, "unavailable", "eu-west, the namespace's home region");
     answer.problem_saying(503, "unavailable", "\"force\": true");
 }
 
@@ -329,7 +332,10 @@ async fn a_configuration_that_was_passed_on_is_not_passed_on_again() {
     let answer = question::execute(server.node.context(), from, &request).await;
     let response: Response = decode_answer(&answer.unwrap()).unwrap();
     let error = response.result.unwrap_err().to_string();
-    assert!(error.contains("to change: ask there"), "{error}");
+    assert!(
+        error.contains("first home region: send the request there"),
+        "{error}"
+    );
 }
 
 #[tokio::test(start_paused = true)]

@@ -51,9 +51,7 @@ impl ReadConditions {
         if self.matches == Precondition::None || self.none_matches == Precondition::None {
             return Ok(());
         }
-        Err(Problem::invalid(format!(
-            "{both} are both given: use the one that is meant"
-        )))
+        Err(Problem::invalid(format!("{both} are both given: use only one")))
     }
 
     /// That of a write.
@@ -120,15 +118,16 @@ fn untagged(endpoint: &Endpoint) -> Option<String> {
         Handler::Read(record_type, _) | Handler::Write(record_type, ..) if endpoint.names > 1 => {
             let part = record_type.part_name().unwrap_or_default();
             format!(
-                "each {part} has an entity tag, and all together have none; ask for one {part} at {}/{{{part}}}, or give if_match or \
-                 if_none_match to the operations of a batch that name one {part} each",
+                "each {part} has an entity tag, but the record as a whole does not; address one \
+                 {part} at {}/{{{part}}}, or set if_match or if_none_match on batch operations \
+                 that target one {part} each",
                 endpoint.path
             )
         }
         Handler::Batch => {
-            "each operation has its own; give it if_match or if_none_match in the body".to_owned()
+            "preconditions are per operation; set if_match or if_none_match in the body".to_owned()
         }
-        _ => "there is no entity tag; leave it out".to_owned(),
+        _ => "this resource has no entity tag; omit the header".to_owned(),
     })
 }
 
@@ -157,7 +156,10 @@ pub(crate) fn explained(problem: Problem, headers: &HeaderMap) -> Problem {
     if problem.code() != Code::PreconditionFailed || !has_weak() {
         return problem;
     }
-    problem.and("a weak tag never fulfils If-Match; if a proxy that compresses has put W/ in front, send the tag without it")
+    problem.and(
+        "a weak tag never satisfies If-Match; if a compressing proxy added the W/ prefix, send \
+         the tag without it",
+    )
 }
 
 fn matching(tags: Option<Tags>) -> Precondition {
@@ -229,7 +231,7 @@ fn tags<'a>(name: &str, lines: impl IntoIterator<Item = Result<&'a str, Problem>
         (true, true) => Ok(Tags::Any),
         (false, false) => Ok(Tags::Listed(listed)),
         (true, false) => Err(Problem::invalid(format!(
-            "{name} has '*' beside entity tags: use one or the other"
+            "{name} combines '*' with entity tags: use one or the other"
         ))),
         (false, true) => Err(malformed(name, "")),
     }
@@ -251,7 +253,8 @@ fn first_tag(text: &str) -> Option<(Tag, &str)> {
 
 fn malformed(name: &str, found: &str) -> Problem {
     Problem::invalid(format!(
-        "{name} is malformed at {found:?}: write '*', or entity tags in quotes as ETag gave them, with commas between"
+        "{name} is malformed at {found:?}: use '*', or a comma-separated list of quoted entity \
+         tags as returned in ETag"
     ))
 }
 

@@ -79,10 +79,10 @@ async fn what_is_written_has_an_entity_tag() {
 async fn where_there_is_no_tag_preconditions_are_refused_with_what_would_be_right() {
     let server = TestServer::start().await;
     for (target, right) in [
-        ("GET /v1/data", "leave it out"),
-        ("PUT /v1/data/shop", "leave it out"),
-        ("GET /v1/data/shop/registers", "leave it out"),
-        ("GET /v1/data/shop/counters", "leave it out"),
+        ("GET /v1/data", "omit the header"),
+        ("PUT /v1/data/shop", "omit the header"),
+        ("GET /v1/data/shop/registers", "omit the header"),
+        ("GET /v1/data/shop/counters", "omit the header"),
         ("POST /v1/data/shop/sets/k", "sets/{key}/{member}"),
         ("GET /v1/data/shop/maps/k", "maps/{key}/{field}"),
         (

@@ -31,7 +31,7 @@ const KEY: &str = "/v1/data/{namespace}/registers/{key}";
 
 const CONTEXT: Parameter = Text(
     "Atoll-Context",
-    "What the client has read: the `Atoll-Context` of that answer",
+    "The causal context: the `Atoll-Context` header returned by a previous read",
 );
 
 /// What a register without `Content-Type` is.
@@ -41,14 +41,20 @@ pub(super) const ENDPOINTS: &[Endpoint] = &[
     Endpoint::new(
         Put,
         KEY,
-        "Writes a register: the body as it is, with its `Content-Type`.\n\n\
-        Replaces all versions that the region has, or with `Atoll-Context` those that the client has read. Others then stay \
-        beside it, or with the policy `lww` go to the ledger.",
+        "Writes a register, storing the body verbatim with its `Content-Type`.\n\nReplaces all \
+         versions in this region or, with `Atoll-Context`, only the versions the client has read. \
+         Other versions remain as siblings, or move to the conflict log under the `lww` policy.",
         Handler::Write(Register, "put", put),
     )
-    .query(&[Number("ttl_seconds", "Hides it after so many seconds, at most ten years")])
+    .query(&[Number(
+        "ttl_seconds",
+        "Expires the value after this many seconds, at most ten years",
+    )])
     .headers(&[
-        Text("Content-Type", "Kept; at most 256 bytes; `application/octet-stream` if absent"),
+        Text(
+            "Content-Type",
+            "Stored with the value. At most 256 bytes. Defaults to `application/octet-stream`",
+        ),
         CONTEXT,
     ])
     .takes("the value", limits::VALUE_BYTES_MAX, Content::Other(BYTES))
@@ -56,8 +62,8 @@ pub(super) const ENDPOINTS: &[Endpoint] = &[
     Endpoint::new(
         Get,
         KEY,
-        "Reads a register.\n\n\
-        Where concurrent writes left several versions (policy `siblings`) all are shown, with a context to write back with.",
+        "Reads a register.\n\nIf concurrent writes left several versions (`siblings` policy), \
+         returns all of them along with a context for the write that resolves the conflict.",
         Handler::Read(Register, show),
     )
     .answers(200, "The value", Content::Other(BYTES))
@@ -65,7 +71,7 @@ pub(super) const ENDPOINTS: &[Endpoint] = &[
     Endpoint::new(
         Delete,
         KEY,
-        "Deletes a register, also if it is absent.",
+        "Deletes a register. Succeeds even if the register does not exist.",
         Handler::Write(Register, "delete", delete),
     )
     .headers(&[CONTEXT])
@@ -109,13 +115,13 @@ fn content_of(entry: Entry, now: WallTime) -> Result<change::Content, Problem> {
         (Some(text), None) => (Bytes::from(text), "text/plain; charset=utf-8"),
         (None, Some(text)) => {
             let bytes = STANDARD.decode(&text).map_err(|error| {
-                Problem::invalid(format!("value_base64 is no base64 (RFC 4648): {error}"))
+                Problem::invalid(format!("value_base64 is not valid base64 (RFC 4648): {error}"))
             })?;
             (Bytes::from(bytes), BYTES)
         }
         _ => {
             return Err(Problem::invalid(
-                "give its value either as text (value) or in base64 (value_base64)",
+                "provide the value either as text (value) or in base64 (value_base64)",
             ));
         }
     };
@@ -127,7 +133,7 @@ fn content_of(entry: Entry, now: WallTime) -> Result<change::Content, Problem> {
     let is_header = HeaderValue::from_str(&content_type).is_ok() && content_type.is_ascii();
     if content_type.is_empty() || content_type.len() > limits::CONTENT_TYPE_BYTES_MAX || !is_header {
         return Err(Problem::invalid(format!(
-            "content_type is no content type of 1 to {} bytes of visible ASCII",
+            "content_type must be 1 to {} bytes of visible ASCII",
             limits::CONTENT_TYPE_BYTES_MAX
         )));
     }
@@ -142,7 +148,8 @@ fn expiry(ttl_seconds: Option<u64>, now: WallTime) -> Result<Option<WallTime>, P
     match ttl_seconds {
         // `=`: a life of no time would be a delete.
         Some(seconds) if seconds == 0 || seconds > limits::TTL_SECONDS_MAX => Err(Problem::invalid(format!(
-            "ttl_seconds is {seconds}: use 1 to {} (ten years), or leave it out to keep the register for ever",
+            "ttl_seconds is {seconds}: use 1 to {} (ten years), or omit it to keep the register \
+             indefinitely",
             limits::TTL_SECONDS_MAX
         ))),
         seconds => Ok(seconds.map(|seconds| now.plus(Duration::from_secs(seconds)))),
@@ -160,7 +167,7 @@ pub(super) fn content_type(headers: &HeaderMap) -> Result<String, Problem> {
     };
     if value.len() > limits::CONTENT_TYPE_BYTES_MAX {
         return Err(Problem::invalid(format!(
-            "the header Content-Type is {} bytes long: at most {} are kept",
+            "the header Content-Type is {} bytes long: at most {} are allowed",
             value.len(),
             limits::CONTENT_TYPE_BYTES_MAX
         )));

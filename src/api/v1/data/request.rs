@@ -187,7 +187,7 @@ fn check(transaction: &Transaction) -> Result<(), Problem> {
     // `>`: exactly the limit is allowed.
     if transaction.size_bytes() > limits::COMMIT_BYTES_MAX {
         return Err(Problem::too_large(
-            "what the request writes, keys included,",
+            "the data to write, keys included,",
             limits::COMMIT_BYTES_MAX,
         ));
     }
@@ -202,7 +202,8 @@ pub(super) fn check_count(changes: usize) -> Result<(), Problem> {
     // `>`: exactly the limit is allowed.
     if changes > limits::OPERATIONS_PER_REQUEST_MAX {
         return Err(Problem::invalid(format!(
-            "the request makes {changes} changes, more than the limit of {}: split it; what must be atomic must be smaller",
+            "the request makes {changes} changes, more than the limit of {}: split it into \
+             smaller requests; atomicity applies only within a request",
             limits::OPERATIONS_PER_REQUEST_MAX
         )));
     }

@@ -29,35 +29,45 @@ pub(super) const ENDPOINTS: &[Endpoint] = &[
     Endpoint::new(
         Post,
         KEY,
-        "Adds and removes members of a set, all at once. A member that is both added and removed is in the set afterwards.",
+        "Atomically adds and removes members of a set. A member that is both added and removed \
+         remains in the set.",
         Handler::Write(Set, "update", update),
     )
     .takes("the body", limits::REQUEST_BODY_BYTES_MAX, json::<SetUpdate>())
-    .answers(200, "What came and what went", json::<OperationEffect>()),
+    .answers(
+        200,
+        "The number of members added and removed",
+        json::<OperationEffect>(),
+    ),
     Endpoint::new(
         Get,
         KEY,
-        "Reads the members of a set, in byte order: none if it was never touched.",
+        "Lists the members of a set in byte order. A set that was never written is empty.",
         Handler::Read(Set, show),
     )
     .query(PAGE)
     .answers(200, "A page of members", json::<Members>()),
-    Endpoint::new(Get, MEMBER, "Tells whether a member is in a set.", Handler::Read(Set, show_member))
-        .answers(200, "It is", json::<Member<'_>>()),
+    Endpoint::new(
+        Get,
+        MEMBER,
+        "Checks whether a member is in a set.",
+        Handler::Read(Set, show_member),
+    )
+    .answers(200, "The member is in the set", json::<Member<'_>>()),
     Endpoint::new(
         Put,
         MEMBER,
-        "Adds a member to a set, also if it is there.",
+        "Adds a member to a set. Succeeds even if the member already exists.",
         Handler::Write(Set, "", put_member),
     )
-    .answers(204, "It is in the set", Content::Nothing),
+    .answers(204, "Added, or was already present", Content::Nothing),
     Endpoint::new(
         Delete,
         MEMBER,
-        "Removes a member from a set, also if it is not there.",
+        "Removes a member from a set. Succeeds even if the member does not exist.",
         Handler::Write(Set, "", delete_member),
     )
-    .answers(204, "It is not in the set", Content::Nothing),
+    .answers(204, "Removed, or was absent", Content::Nothing),
     Endpoint::keys("/v1/data/{namespace}/sets", Set),
 ];
 

@@ -77,8 +77,8 @@ async fn wrong_bodies_are_refused() {
         (r#"{"add": ["a", ""]}"#, "add[1]"),
         (&long, "remove[0]"),
         (r#"{"add": ["\ud800"]}"#, "line 1"),
-        ("[]", "the body"),
-        ("", "the body"),
+        ("[]", "invalid JSON body"),
+        ("", "invalid JSON body"),
     ] {
         let answer = server.body(POST, body.to_owned()).await;
         answer.problem_saying(400, "invalid_request", expected);

@@ -92,7 +92,7 @@ async fn siblings_are_all_shown_and_replaced_with_their_context() {
     assert_eq!(
         written.header("etag"),
         "",
-        "it covers versions that are not known here"
+        "the entity tag would cover versions that the client has not read"
     );
     assert_eq!(shown(&server).await, ["merged", "later"]);
     let read = server.call(GET).await;
@@ -178,7 +178,7 @@ async fn equal_values_are_shown_as_one() {
     let tag = format!("\"{}\"", read.header("atoll-version"));
     assert_eq!(read.header("etag"), tag);
     write_after(&server, &read, "next").await;
-    assert_eq!(shown(&server).await, ["next"], "the context names both");
+    assert_eq!(shown(&server).await, ["next"], "the context covers both versions");
 }
 
 #[tokio::test(start_paused = true)]

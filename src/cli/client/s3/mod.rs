@@ -42,7 +42,7 @@ pub(crate) struct ObjectName {
 
 /// A text that names no object.
 #[derive(Debug, Clone, thiserror::Error)]
-#[error("{0:?} names no object: use BUCKET/KEY")]
+#[error("{0:?} is not a valid object name: use BUCKET/KEY")]
 pub(crate) struct ObjectNameError(String);
 
 impl FromStr for ObjectName {
@@ -130,7 +130,7 @@ impl S3Client {
     pub(crate) async fn versioning(&self, bucket: &str) -> Result<Option<String>, ClientError> {
         let path = RequestPath::of_object(bucket, "").query("versioning", "");
         let request = Request::new(Method::GET, path);
-        let what = || format!("ask whether {bucket} keeps old versions");
+        let what = || format!("get the versioning state of {bucket}");
         Ok(self.ask::<Versioning>(request, &what).await?.status)
     }
 
@@ -138,7 +138,7 @@ impl S3Client {
         let path = RequestPath::of_object(bucket, "").query("versioning", "");
         let mut request = Request::new(Method::PUT, path);
         request.body = answers::versioning(is_enabled).into();
-        let what = || format!("change whether {bucket} keeps old versions");
+        let what = || format!("set the versioning state of {bucket}");
         self.send(request, 0, &what).await?;
         Ok(())
     }
@@ -159,7 +159,7 @@ impl S3Client {
         let what = || format!("list {place}");
         let page: ObjectsPage = self.ask(Request::new(Method::GET, path), &what).await?;
         if page.next().is_some() && page.next() == after {
-            let detail = "it gave the same page again, so the listing would not end".to_owned();
+            let detail = "the same page was returned twice, so the listing would not end".to_owned();
             return Err(self.client.contract_error(detail, &what));
         }
         Ok(page)
@@ -171,7 +171,7 @@ impl S3Client {
         let mut request = Request::new(Method::HEAD, path);
         let mode = HeaderName::from_static("x-amz-checksum-mode");
         insert_header(&mut request.headers, mode, Some("ENABLED"))?;
-        let what = || format!("look at {object}");
+        let what = || format!("get the metadata of {object}");
         let answer = match self.send(request, 0, &what).await {
             Err(ClientError::Refused { problem, .. }) if problem.status == 404 => return Ok(None),
             answered => answered?,

@@ -39,7 +39,7 @@ impl S3Client {
         let algorithm = HeaderName::from_static("x-amz-checksum-algorithm");
         insert_header(&mut request.headers, algorithm, Some("CRC64NVME"))?;
         insert_header(&mut request.headers, CHECKSUM_TYPE, Some("FULL_OBJECT"))?;
-        let what = || format!("begin the upload of {object}");
+        let what = || format!("start the upload of {object}");
         Ok(self.ask::<BegunUpload>(request, &what).await?.upload_id)
     }
 

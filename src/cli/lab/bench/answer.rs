@@ -9,10 +9,10 @@ const BUFFER_BYTES: usize = 64 * 1024;
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub(super) enum AnswerError {
     /// No HTTP/1.1.
-    #[error("the answer is not HTTP/1.1: {0}")]
+    #[error("the response is not valid HTTP/1.1: {0}")]
     Malformed(String),
     /// No length in front: this client has no use for pieces.
-    #[error("the answer has no Content-Length, without which this client cannot tell its end")]
+    #[error("the response has no Content-Length, which this client requires")]
     Unbounded,
 }
 
@@ -57,7 +57,7 @@ impl Receiver {
         let Some((status, length)) = head(&self.buffer[..self.filled])? else {
             return match self.filled < self.buffer.len() {
                 true => Ok(None),
-                false => Err(AnswerError::Malformed("its head is too long".to_owned())),
+                false => Err(AnswerError::Malformed("the headers are too long".to_owned())),
             };
         };
         let left = length.checked_sub(self.filled).ok_or_else(too_much)?;
@@ -75,7 +75,7 @@ impl Receiver {
 }
 
 fn too_much() -> AnswerError {
-    AnswerError::Malformed("it is longer than it says".to_owned())
+    AnswerError::Malformed("the body is longer than its declared length".to_owned())
 }
 
 /// The status of an answer and its length with the head, once that is whole.
@@ -87,7 +87,7 @@ pub(super) fn head(bytes: &[u8]) -> Result<Option<(u16, usize)>, AnswerError> {
     let httparse::Status::Complete(head_bytes) = parsed else {
         return Ok(None);
     };
-    let status = answer.code.expect("a whole head has a status");
+    let status = answer.code.expect("a complete head has a status");
     if matches!(status, 204 | 304) {
         return Ok(Some((status, head_bytes)));
     }

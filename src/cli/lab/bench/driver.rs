@@ -70,7 +70,7 @@ impl<'a> Driver<'a> {
     /// Opens the connections.
     pub(super) fn connect(plan: Plan, workload: Workload, answered: &'a AtomicU64) -> Result<Self, CliError> {
         let created = epoll::create(epoll::CreateFlags::CLOEXEC);
-        let events = created.map_err(|error| failed("wait for sockets")(error.into()))?;
+        let events = created.map_err(|error| failed("create the epoll instance")(error.into()))?;
         let mut connections = Vec::new();
         let endpoints = plan.endpoints.iter().cycle();
         for (number, endpoint) in (0..u64::from(plan.connections)).zip(endpoints) {
@@ -124,7 +124,7 @@ impl<'a> Driver<'a> {
             };
             self.wait(&mut events, next.saturating_duration_since(now))?;
             for event in events.drain(..) {
-                let number = usize::try_from(event.data.u64()).expect("it was an index");
+                let number = usize::try_from(event.data.u64()).expect("the event data is a connection index");
                 if self.handle(number)? {
                     // At once: nobody else may be ready for a while.
                     self.send_due(&mut pace, Instant::now(), end)?;
@@ -147,7 +147,7 @@ impl<'a> Driver<'a> {
     fn wait(&self, events: &mut Vec<epoll::Event>, time: Duration) -> Result<(), CliError> {
         let is_timed = self.plan.rate.is_some();
         let waited = if is_timed {
-            let timeout = Timespec::try_from(time).expect("a run has an end");
+            let timeout = Timespec::try_from(time).expect("the run duration is bounded");
             let mut readable = [PollFd::new(&self.events, PollFlags::IN)];
             poll(&mut readable, Some(&timeout)).and_then(|ready| {
                 let at_once = Timespec::default();
@@ -159,12 +159,12 @@ impl<'a> Driver<'a> {
         } else {
             let whole = time.as_millis().saturating_add(1);
             let timeout = Duration::from_millis(u64::try_from(whole).unwrap_or(u64::MAX));
-            let timeout = Timespec::try_from(timeout).expect("a run has an end");
+            let timeout = Timespec::try_from(timeout).expect("the run duration is bounded");
             epoll::wait(&self.events, spare_capacity(events), Some(&timeout))
         };
         match waited {
             Ok(_) | Err(rustix::io::Errno::INTR) => Ok(()),
-            Err(error) => Err(failed("wait for answers")(error.into())),
+            Err(error) => Err(failed("wait for responses")(error.into())),
         }
     }
 
@@ -172,7 +172,7 @@ impl<'a> Driver<'a> {
     fn send_due(&mut self, pace: &mut Pace, now: Instant, end: Instant) -> Result<(), CliError> {
         while !self.idle.is_empty() && now < end && self.begun < self.plan.requests_max {
             let Some(due) = pace.take(now) else { break };
-            let number = self.idle.pop_front().expect("one is idle");
+            let number = self.idle.pop_front().expect("the idle queue is not empty");
             self.begun += 1;
             let connection = &mut self.connections[number];
             self.workload.write_next(&mut connection.request);
@@ -198,19 +198,19 @@ impl<'a> Driver<'a> {
                 Ok(0) => {
                     let closed =
                         std::io::Error::new(ErrorKind::UnexpectedEof, "the node closed the connection");
-                    return Err(failed("read an answer")(closed));
+                    return Err(failed("read a response")(closed));
                 }
                 Ok(bytes) => bytes,
                 Err(error) if error.kind() == ErrorKind::WouldBlock => break,
                 Err(error) if error.kind() == ErrorKind::Interrupted => continue,
-                Err(error) => return Err(failed("read an answer")(error)),
+                Err(error) => return Err(failed("read a response")(error)),
             };
             let received = connection.receiver.received(bytes);
             if let Some(status) = received.map_err(|error| CliError::Input(error.to_string()))? {
                 if !connection.request.is_sent() {
                     let text = connection.receiver.text();
                     let early =
-                        format!("the node has answered before it had all of a request: {status}: {text}");
+                        format!("the node responded before the request was fully sent: {status}: {text}");
                     return Err(CliError::Input(early));
                 }
                 self.tally

@@ -98,7 +98,7 @@ async fn take(_: Bytes) -> StatusCode {
 
 async fn serve(listen: &str) -> Result<(), CliError> {
     let failed = |source| CliError::Io {
-        action: format!("serve at {listen}"),
+        action: format!("listen on {listen}"),
         source,
     };
     let listener = TcpListener::bind(listen).await.map_err(failed)?;
@@ -119,7 +119,7 @@ struct Rates {
 fn commit(data: &Path, group: u64, value_bytes: usize, time: Duration) -> Result<Rates, CliError> {
     if data.exists() {
         return Err(CliError::Usage(format!(
-            "{} exists: name a folder that does not",
+            "{} already exists: specify a new directory",
             data.display()
         )));
     }
@@ -134,7 +134,7 @@ fn commit(data: &Path, group: u64, value_bytes: usize, time: Duration) -> Result
     while begun.elapsed() < time {
         let sets: Vec<WriteSet> = (0..group)
             .map(|number| {
-                let partition = PartitionId(u16::try_from(number % 64).expect("it is small"));
+                let partition = PartitionId(u16::try_from(number % 64).expect("the value is below 64"));
                 let key = Key::new(&format!("key-{:010}", below(&random, 1_000_000))).expect("a valid key");
                 let row = RecordId::new(namespace.clone(), RecordType::Register, key).row();
                 let index = LogIndex(groups * group + number);

@@ -49,7 +49,7 @@ pub(super) fn measure(
     let (mut source, mut target) = (Node::connect(from)?, Node::connect(to)?);
     let namespace = in_path(namespace);
     let lags = Histogram::<u64>::new_with_bounds(1, LAG_US_MAX, 3);
-    let mut lags = lags.expect("the bounds are constants that fit");
+    let mut lags = lags.expect("the histogram bounds are valid");
     for number in 0..samples {
         let path = format!("/v1/data/{namespace}/registers/lag-{number}");
         let write = format!("PUT {path} HTTP/1.1\r\n{}Content-Length: 1\r\n\r\nx", headers[0]);
@@ -58,7 +58,8 @@ pub(super) fn measure(
         let session = answer
             .lines()
             .find_map(|line| line.strip_prefix("atoll-session: "));
-        let session = session.ok_or_else(|| CliError::Input("the node gives no session token".to_owned()))?;
+        let session =
+            session.ok_or_else(|| CliError::Input("the node returned no session token".to_owned()))?;
         target.ask(&format!(
             "GET {path} HTTP/1.1\r\n{}Atoll-Session: {session}\r\n\r\n",
             headers[1]
@@ -99,7 +100,7 @@ impl Node {
     /// The answer, which must be a success and short.
     fn ask(&mut self, request: &str) -> Result<String, CliError> {
         let failed = |source| CliError::Io {
-            action: format!("ask {}", self.address),
+            action: format!("send a request to {}", self.address),
             source,
         };
         self.stream.write_all(request.as_bytes()).map_err(failed)?;
@@ -117,7 +118,10 @@ impl Node {
                 let text = String::from_utf8_lossy(&buffer[..filled]).into_owned();
                 return match status {
                     200..=299 => Ok(text),
-                    _ => Err(CliError::Input(format!("{} refuses: {text}", self.address))),
+                    _ => Err(CliError::Input(format!(
+                        "{} rejected the request: {text}",
+                        self.address
+                    ))),
                 };
             }
         }

@@ -39,18 +39,18 @@ const PROGRESS_INTERVAL: Duration = Duration::from_secs(2);
 #[derive(Debug, Args)]
 #[command(
     args_conflicts_with_subcommands = true,
-    after_help = "\
-Examples:
-  atoll bench put                                   as many durable writes as 64 connections get through
-  atoll bench mixed --distribution zipfian          reads and writes of few keys
+    after_help = "Examples:
+  atoll bench put                                   durable writes over 64 connections
+  atoll bench mixed --distribution zipfian          reads and writes with hot keys
   atoll bench put --rate 5000 --seconds 30 --json   latencies at a fixed rate
   atoll bench put-object --value-bytes 1048576 --endpoint http://127.0.0.1:9101
-                                                    objects of 1 MiB, into the bucket \"bench\"
+                                                    1 MiB objects in the bucket \"bench\"
 
-Without --rate each connection sends when it has its answer (closed loop). With it requests are due at that rate, and \
-latencies count from when they were due, so that a pause of the node is charged for all that would have come meanwhile. \
-Requests for objects go to the address that a node has for S3. They are signed where there is a key, so any other store of S3 can be measured, too. \
-What is written stays: use a namespace of its own."
+Without --rate, each connection sends a request as soon as it receives a response (closed loop). With --rate, requests follow a fixed schedule and latency is measured from the scheduled time, which avoids coordinated omission.
+
+Object workloads need the node's S3 endpoint. Requests are signed if a key is available, so other S3-compatible stores can be measured too.
+
+Benchmark data is not cleaned up, so use a dedicated namespace."
 )]
 pub(crate) struct BenchArgs {
     #[command(subcommand)]
@@ -179,7 +179,9 @@ async fn lag(
 ) -> Result<Outcome, CliError> {
     let ends: Result<[Target; 2], _> = targets(context)?.try_into();
     let ends = ends.map_err(|_| {
-        CliError::Usage("name two nodes with --endpoint: where to write, and where to read".to_owned())
+        CliError::Usage(
+            "specify two nodes with --endpoint: the first for writes and the second for reads".to_owned(),
+        )
     })?;
     let mut headers = Vec::new();
     for node in context.connection.nodes() {
@@ -195,7 +197,7 @@ async fn lag(
 
 fn panicked(error: tokio::task::JoinError) -> CliError {
     CliError::Io {
-        action: "measure".to_owned(),
+        action: "run the benchmark".to_owned(),
         source: error.into(),
     }
 }
@@ -211,7 +213,7 @@ fn targets(context: &Context) -> Result<Vec<Target>, CliError> {
 fn target(url: &BaseUrl, options: &RequestOptions) -> Result<Target, CliError> {
     let found = url.address().to_string().to_socket_addrs();
     let found = found.map_err(|source| CliError::Io {
-        action: format!("find the address of {url}"),
+        action: format!("resolve {url}"),
         source,
     })?;
     let first = found.into_iter().next();
@@ -243,7 +245,7 @@ async fn show_progress(answered: Arc<AtomicU64>) {
         tokio::time::sleep(PROGRESS_INTERVAL).await;
         let now = answered.load(Ordering::Relaxed);
         let rate = (now - before) as f64 / PROGRESS_INTERVAL.as_secs_f64();
-        note(&format!("{} answered, {rate:.0}/s", text::count(now)));
+        note(&format!("{} completed, {rate:.0}/s", text::count(now)));
         before = now;
     }
 }

@@ -34,7 +34,7 @@ impl Tally {
         let latencies = Histogram::new_with_bounds(1000, LATENCY_NS_MAX, 3);
         Self {
             may_miss,
-            latencies: latencies.expect("the bounds are constants that fit"),
+            latencies: latencies.expect("the constant histogram bounds are valid"),
             from: Instant::now(),
             last: Instant::now(),
             answered: 0,
@@ -174,7 +174,7 @@ impl Summary {
             "latency   p50 {p50}, p90 {p90}, p99 {p99}, p99.9 {p999}, max {max} ms"
         ));
         if let Some(us) = self.client_us_per_request {
-            lines.push(format!("client    {us:.1} µs of processor time for each request"));
+            lines.push(format!("client    {us:.1} µs of CPU time per request"));
         }
         let mut count = |name: &str, number: u64, meaning: &str| {
             if number > 0 {
@@ -185,9 +185,9 @@ impl Summary {
         count(
             "unsent",
             self.unsent,
-            "due, but all connections were busy until the end",
+            "scheduled, but all connections were busy until the run ended",
         );
-        count("failed", self.failed, "refused or not answered");
+        count("failed", self.failed, "rejected or received no response");
         if let Some(refusal) = &self.refusal {
             lines.push(format!("first     {}", text::escape(refusal)));
         }

@@ -189,7 +189,9 @@ impl Workload {
             return Vec::new();
         };
         let line = String::from_utf8_lossy(line);
-        let request = line.split_once(' ').expect("it has a method and a target");
+        let request = line
+            .split_once(' ')
+            .expect("the request line has a method and a target");
         let mut headers = HeaderMap::from_iter([(HOST, HeaderValue::from_static(HOST_NAME))]);
         sign(request, &mut headers, key.parts(), UNSIGNED, SystemTime::now());
         let added = headers.iter().filter(|(name, _)| **name != HOST);

@@ -38,7 +38,8 @@ impl ControlArgs {
     fn explained(&self, error: ClientError) -> CliError {
         match error {
             ClientError::Unreachable { reason, .. } => CliError::Input(format!(
-                "no relay answers at {}: {reason}; start one with `atoll wan` or `atoll dev --wan`, or name the address of its control with --control",
+                "cannot reach a relay at {}: {reason}; start one with `atoll wan` or `atoll dev \
+                 --wan`, or pass its control address with --control",
                 self.control
             )),
             other => other.into(),

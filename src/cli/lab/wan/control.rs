@@ -19,12 +19,12 @@ use crate::config::Direction;
 use crate::config::link::LinkChange;
 use crate::model::limits;
 
-const ROUTES: &str = "the relay has GET /links and PUT /links/{from}/{to}";
+const ROUTES: &str = "the relay supports GET /links and PUT /links/{from}/{to}";
 
 /// Serves until it is aborted.
 pub(super) async fn serve(listener: TcpListener, links: Arc<Links>) {
     if let Err(error) = axum::serve(listener, router(links)).await {
-        tracing::error!(%error, "the control of the relay has failed");
+        tracing::error!(%error, "relay control API failed");
     }
 }
 
@@ -54,14 +54,14 @@ async fn change(
         Some("both=true") => true,
         Some(other) => {
             return Err(Problem::invalid(format!(
-                "?{other} means nothing here: use ?both=true to change the way back, too"
+                "unsupported query ?{other}: use ?both=true to also change the reverse direction"
             )));
         }
     };
-    let body = body.map_err(|_| Problem::too_large("the change", limits::WAN_CHANGE_BYTES_MAX))?;
+    let body = body.map_err(|_| Problem::too_large("the link update", limits::WAN_CHANGE_BYTES_MAX))?;
     let Json(change) = Json::<LinkChange>::from_bytes(&body).map_err(|error| {
         Problem::invalid(format!(
-            "the body is not a change of a link, such as {{\"loss_percent\": 1}}: {}",
+            "the body is not a valid link update such as {{\"loss_percent\": 1}}: {}",
             error.body_text()
         ))
     })?;
@@ -78,6 +78,6 @@ fn direction(links: &Links, from: &str, to: &str) -> Result<Direction, Problem> 
         }
     }
     Err(Problem::not_found(format!(
-        "there is no link from {from:?} to {to:?}: GET /links lists those there are"
+        "there is no link from {from:?} to {to:?}: use GET /links to list the links"
     )))
 }

@@ -49,7 +49,7 @@ impl Listener {
             let (len, sender) = match self.socket.recv_from(&mut buffer).await {
                 Ok(received) => received,
                 Err(error) => {
-                    tracing::debug!(%error, target = %self.target, "the relay could not receive");
+                    tracing::debug!(%error, target = %self.target, "relay failed to receive a packet");
                     tokio::time::sleep(RECEIVE_FAILED_PAUSE).await;
                     continue;
                 }
@@ -60,7 +60,7 @@ impl Listener {
                 None => match self.open(sender).await {
                     Ok(path) => flows.insert(sender, path, now),
                     Err(error) => {
-                        tracing::debug!(%error, target = %self.target, "the relay cannot send to the target");
+                        tracing::debug!(%error, target = %self.target, "relay failed to open a socket to the target");
                         self.forth.not_sent();
                         continue;
                     }
@@ -94,9 +94,12 @@ impl Listener {
         let looking = tokio::net::lookup_host((self.target.host(), self.target.port()));
         let timeout = Duration::from_millis(limits::WAN_RESOLVE_MS_MAX);
         let mut found = tokio::time::timeout(timeout, looking).await??;
-        found
-            .next()
-            .ok_or_else(|| std::io::Error::new(std::io::ErrorKind::NotFound, "the name has no address"))
+        found.next().ok_or_else(|| {
+            std::io::Error::new(
+                std::io::ErrorKind::NotFound,
+                "the host name resolved to no addresses",
+            )
+        })
     }
 
     async fn take_answers(self, socket: Arc<UdpSocket>, sender: SocketAddr) {
@@ -109,7 +112,7 @@ impl Listener {
                 }
                 // Mostly that nobody listens at the target; it may come back.
                 Err(error) => {
-                    tracing::trace!(%error, target = %self.target, "the target is not there");
+                    tracing::trace!(%error, target = %self.target, "relay target is unreachable");
                     tokio::time::sleep(RECEIVE_FAILED_PAUSE).await;
                 }
             }

@@ -48,18 +48,19 @@ pub(crate) const DEFAULT_CONTROL: &str = "127.0.0.1:7200";
 /// Arguments of `atoll wan`.
 #[derive(Debug, Args)]
 #[command(args_conflicts_with_subcommands = true)]
-#[command(after_help = "\
-Without a command it runs the relay until Ctrl-C, with the [[link]] entries of the configuration,
-and prints which addresses each region must dial.
+#[command(
+    after_help = "Without a subcommand, runs the relay until Ctrl-C using the [[link]] entries in the configuration,
+and prints the addresses that each region must dial.
 
 Examples:
   atoll wan --config regions.toml                        run a relay
-  atoll serve … --peer eu-west=127.0.0.1:7201            a node that dials through it
-  atoll wan show                                         links, and what became of their packets
+  atoll serve … --peer eu-west=127.0.0.1:7201            connect a node through the relay
+  atoll wan show                                         show links and packet counters
   atoll wan set us-east eu-west --rtt 180 --loss 1       both directions
   atoll wan set us-east eu-west --loss 5 --one-way       only from us-east to eu-west
-  atoll wan cut us-east eu-west                          a partition
-  atoll wan heal us-east eu-west")]
+  atoll wan cut us-east eu-west                          simulate a network partition
+  atoll wan heal us-east eu-west"
+)]
 pub(crate) struct WanArgs {
     #[command(subcommand)]
     command: Option<WanCommand>,

@@ -41,11 +41,13 @@ pub(crate) enum RelayError {
     #[error(transparent)]
     Config(#[from] ConfigError),
     #[error(
-        "the relay needs {needed} ports from {first_port} on, but the last port is 65535: choose a lower --first-port"
+        "the relay needs {needed} ports starting at {first_port}, but the highest port is 65535: \
+         choose a lower --first-port"
     )]
     Ports { needed: usize, first_port: u16 },
     #[error(
-        "cannot listen on UDP {address} for {direction}, node {node}: choose other ports with --first-port (0: any that are free)"
+        "cannot listen on UDP {address} for {direction}, node {node}: choose other ports with \
+         --first-port (0 picks free ports)"
     )]
     Listen {
         address: SocketAddr,
@@ -54,7 +56,8 @@ pub(crate) enum RelayError {
         source: std::io::Error,
     },
     #[error(
-        "cannot serve the control of the relay on TCP {address}: choose another address with --control, or --wan-control of `atoll dev` (port 0: any that is free)"
+        "cannot serve the relay's control API on TCP {address}: choose another address with \
+         --control, or with --wan-control for `atoll dev` (port 0 picks a free port)"
     )]
     Control {
         address: SocketAddr,

@@ -196,7 +196,7 @@ async fn ports_that_are_taken_or_do_not_exist_are_named() {
                 first_port: u16::MAX,
                 ..options()
             },
-            "2 ports from 65535".to_owned(),
+            "2 ports starting at 65535".to_owned(),
         ),
         (
             RelayOptions {

@@ -42,11 +42,11 @@ pub(crate) fn how_to_change(relay: &Relay) -> String {
     let control = relay.control_address();
     let links = relay.links();
     let Some(first) = links.first() else {
-        return "There is one region only, so there is no link to change.".to_owned();
+        return "There is only one region, so there are no links to change.".to_owned();
     };
     let (from, to) = (first.from, first.to);
     let advice = if links.iter().all(|link| link.shape == LinkShape::default()) {
-        "The configuration has no [[link]], so all packets pass at once. "
+        "The configuration has no [[link]] entries, so packets are forwarded without delay. "
     } else {
         ""
     };
@@ -56,24 +56,23 @@ pub(crate) fn how_to_change(relay: &Relay) -> String {
         format!(" --control {control}")
     };
     format!(
-        "{advice}Change the links while it runs:\n\n  \
-         atoll wan set {from} {to} --rtt 180 --loss 1{elsewhere}\n  \
-         atoll wan cut {from} {to}{elsewhere}\n  \
-         atoll wan heal {from} {to}{elsewhere}\n  \
-         curl http://{control}/links\n  \
-         curl -X PUT 'http://{control}/links/{from}/{to}?both=true' -d '{{\"round_trip_ms\": 180, \"loss_percent\": 1}}'\n  \
-         curl -X PUT http://{control}/links/{from}/{to} -d '{{\"cut\": true}}'"
+        "{advice}Change the links at runtime:\n\n  atoll wan set {from} {to} --rtt 180 --loss \
+         1{elsewhere}\n  atoll wan cut {from} {to}{elsewhere}\n  atoll wan heal {from} \
+         {to}{elsewhere}\n  curl http://{control}/links\n  curl -X PUT \
+         'http://{control}/links/{from}/{to}?both=true' -d '{{\"round_trip_ms\": 180, \
+         \"loss_percent\": 1}}'\n  curl -X PUT http://{control}/links/{from}/{to} -d '{{\"cut\": \
+         true}}'"
     )
 }
 
 fn welcome(relay: &Relay) -> String {
     let links = relay.links();
     let mut text = format!(
-        "\nThe relay passes packets between the regions; its control is http://{}.\n\n{}\n",
+        "\nThe relay is forwarding packets between regions. Its control API is at http://{}.\n\n{}\n",
         relay.control_address(),
         table_with_addresses(&links)
     );
-    text.push_str("\nStart each node so that it dials the others through it:\n\n");
+    text.push_str("\nStart each node so that it dials its peers through the relay:\n\n");
     let mut from = None;
     for link in &links {
         if from != Some(link.from) {

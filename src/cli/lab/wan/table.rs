@@ -4,11 +4,11 @@ use crate::cli::lab::wan::document::{Counts, LinkDocument, PathDocument};
 use crate::cli::text;
 use crate::config::link::Bandwidth;
 
-const ADDRESS_HEADER: [&str; 2] = ["listens", "sends to"];
+const ADDRESS_HEADER: [&str; 2] = ["listen", "target"];
 
 const SHAPE_HEADER: [&str; 6] = ["link", "rtt", "jitter", "loss", "reorder", "bandwidth"];
 
-const COUNTS_HEADER: [&str; 4] = ["passed", "on its way", "lost", "dropped"];
+const COUNTS_HEADER: [&str; 4] = ["forwarded", "in flight", "lost", "dropped"];
 
 /// Links with where nodes dial them, and their shapes: a line for each node that is dialled.
 pub(crate) fn table_with_addresses(links: &[LinkDocument]) -> String {

@@ -1,5 +1,8 @@
-//! Micro-benchmarks of what every write passes: `cargo bench`, some seconds once it is compiled. They show where a regression
-//! arises; what a write costs as a whole shows `scripts/bench`. Times here are of one thread, without the disk.
+//! Microbenchmarks for the write path. Run with `cargo bench`, which takes a few seconds once
+//! compiled.
+//!
+//! These are single-threaded, exclude disk I/O and help locate regressions. Use `scripts/bench` to
+//! measure the end-to-end cost of a write.
 
 use std::hint::black_box;
 
@@ -39,7 +42,7 @@ fn key(number: u64) -> Key {
     Key::new(&format!("key-{number:010}")).expect("a valid key")
 }
 
-/// A write of 256 bytes.
+/// Builds a transaction that writes a 256-byte value.
 fn put(number: u64) -> Transaction {
     let content = Content {
         content_type: "application/octet-stream".to_owned(),
@@ -62,7 +65,7 @@ fn put(number: u64) -> Transaction {
     }
 }
 
-/// A partition that has heard of three regions.
+/// Returns the state of a partition that has applied commits from three regions.
 fn state() -> PartitionState {
     let mut state = PartitionState::new(PARTITION);
     state.vector = vector(&["ap-south", "eu-west", "us-east"]);
@@ -80,7 +83,7 @@ fn vector(regions: &[&str]) -> VersionVector {
     dots.collect()
 }
 
-/// All that a partition does for an entry with these writes, without the disk.
+/// Builds the log entry for `writes`, covering all of the partition's work except disk I/O.
 fn build(store: &MemoryStore, digest: &mut Digest, hasher: &RowHasher, writes: &[Transaction]) -> BuiltEntry {
     let rows = StoredRows {
         store,
@@ -97,7 +100,7 @@ fn build(store: &MemoryStore, digest: &mut Digest, hasher: &RowHasher, writes: &
 fn prepare_apply_and_seal(bencher: Bencher<'_, '_>, writes: u64) {
     let (store, hasher, mut digest) = (MemoryStore::new(), RowHasher::default(), Digest::default());
     let all: Vec<Transaction> = (0..writes).map(put).collect();
-    // What is written over is the usual case, and costs more than what is new.
+    // Measure overwrites, which are more common and more expensive than inserts.
     let first = build(&store, &mut digest, &hasher, &all);
     store
         .write(&[first.writes], Durability::Synced)

@@ -1,4 +1,4 @@
-//! Many seeds: runs them on all cores, says how it goes, and what was found and reached.
+//! Runs many seeds in parallel and reports progress, violations and situation coverage.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -15,16 +15,17 @@ use crate::rollback;
 use crate::run::{Report, run};
 use crate::world::recorder::Events;
 
-/// The last events that a failed seed shows.
+/// Number of trailing trace events printed for a failed seed.
 const EVENTS_SHOWN: usize = 60;
-/// A campaign of so many seeds must have reached everything in [`REQUIRED`].
+/// A campaign with at least this many seeds must reach every situation in [`REQUIRED`].
 const SEEDS_THAT_REACH_ALL: u64 = 1000;
-/// The same for [`REQUIRED_OF_GROUPS`], which is common there.
+/// A multi-node campaign with at least this many seeds must reach every situation in
+/// [`REQUIRED_OF_GROUPS`]. Those situations are common, so few seeds suffice.
 const SEEDS_THAT_REACH_ALL_OF_GROUPS: u64 = 40;
 
-/// What proves nothing when it is never met.
+/// Situations that a campaign with single-node regions must reach for a pass to be meaningful.
 const REQUIRED: [&str; 64] = [
-    // Conflicts, as the checkers find them in the logs.
+    // Conflicts, detected in the logs by the checkers.
     "concurrent register writes under lww",
     "concurrent register writes under siblings",
     "delete against concurrent put",
@@ -81,11 +82,11 @@ const REQUIRED: [&str; 64] = [
     "link cut in one direction",
     "connections broken",
     "link paused",
-    // Bytes of objects.
+    // Object data.
     "uploaded objects read in all regions",
     "chunks removed that nobody needed",
     "no chunk left that nobody needs",
-    // Homes.
+    // Home regions.
     "home handed over",
     "home handed over by the next incarnation of the old one",
     "strong operation answered by a new home",
@@ -97,14 +98,15 @@ const REQUIRED: [&str; 64] = [
     "region healthy again",
 ];
 
-/// The same of regions of several nodes, besides what is there with one node each and has happened in all campaigns.
+/// Situations that a campaign with multi-node regions must reach. Omits most of those already
+/// covered by single-node campaigns.
 const REQUIRED_OF_GROUPS: [&str; 21] = [
     "partition led anew",
     "partition led by two nodes, as one of them believes",
     "commits refused by a node that does not lead",
     "chunk of a snapshot stored",
     "region cut into two halves",
-    // Nodes that come and go.
+    // Membership changes.
     "node added",
     "node drained",
     "node removed",
@@ -119,7 +121,7 @@ const REQUIRED_OF_GROUPS: [&str; 21] = [
     "removed node answered nothing",
     "copy of a partition given up",
     "partition held by others of its region only",
-    // Homes.
+    // Home regions.
     "home handed over",
     "strong operation answered by a new home",
 ];
@@ -152,7 +154,7 @@ impl Campaign {
     }
 }
 
-/// What a campaign runs with a seed.
+/// Generates the fault campaign's run configuration for `seed`.
 pub fn drawn(seed: u64, nodes: u64) -> Mix {
     let mix = Mix {
         expiring: true,
@@ -161,7 +163,7 @@ pub fn drawn(seed: u64, nodes: u64) -> Mix {
     mix.with_uploads()
 }
 
-/// Runs a mix, and once more where something is wrong: then people want to see the events.
+/// Runs `mix`. If it fails, reruns it with tracing enabled so that the report includes the events.
 pub fn judge(mix: &Mix) -> Report {
     let report = run(mix, None, Events::Dropped);
     if report.violations.is_empty() {
@@ -179,7 +181,7 @@ pub fn judge(mix: &Mix) -> Report {
     again
 }
 
-/// Runs one seed and shows everything.
+/// Runs one seed and prints the full report. Returns `true` if there were no violations.
 pub fn repeat(mix: &Mix, bug: Option<Mutation>, logs: Option<tracing::Level>, trace: Option<&Path>) -> bool {
     let seed = mix.seed;
     println!("{mix:#?}");
@@ -208,7 +210,7 @@ pub fn repeat(mix: &Mix, bug: Option<Mutation>, logs: Option<tracing::Level>, tr
     report.violations.is_empty()
 }
 
-/// Runs each seed twice; true when both runs had the same history, and nothing was found.
+/// Runs each seed twice. Returns `true` if the histories always match and there are no violations.
 pub fn twice(first: u64, campaign: Campaign, count: u64) -> bool {
     let mut is_well = true;
     for seed in first..first + count {
@@ -232,15 +234,15 @@ pub fn twice(first: u64, campaign: Campaign, count: u64) -> bool {
     is_well
 }
 
-/// Runs seeds for some minutes.
+/// Runs fresh seeds for the given number of minutes.
 pub fn for_minutes(campaign: Campaign, minutes: u64) -> bool {
     let since_epoch = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-    // Seeds that nobody has run before, short enough to type.
+    // Time-based seeds have not been run before and are short enough to type.
     let first = since_epoch.as_secs() * 1000;
     seeds(first..u64::MAX, campaign, Duration::from_secs(minutes * 60))
 }
 
-/// Does some work with each item, on all cores. Tells how often it went well.
+/// Applies `work` to every item in parallel and returns the number of successes.
 pub fn on_all_cores<T>(items: impl Iterator<Item = T> + Send, work: impl Fn(T) -> bool + Sync) -> usize {
     let (items, successes) = (Mutex::new(items), AtomicUsize::new(0));
     let threads = std::thread::available_parallelism().map_or(1, usize::from);
@@ -258,7 +260,8 @@ pub fn on_all_cores<T>(items: impl Iterator<Item = T> + Send, work: impl Fn(T) -
     successes.into_inner()
 }
 
-/// Runs seeds for so long at most; true when nothing was found.
+/// Runs `seeds`, starting no new run after `time` has elapsed. Returns `true` if there were no
+/// violations and the coverage requirement was met.
 pub fn seeds(seeds: Range<u64>, campaign: Campaign, time: Duration) -> bool {
     let begun = Instant::now();
     let tally = Mutex::new(Tally::default());
@@ -280,7 +283,7 @@ pub fn seeds(seeds: Range<u64>, campaign: Campaign, time: Duration) -> bool {
     for name in &missing {
         println!("never reached: {name}");
     }
-    // Fewer runs need not reach the rare ones.
+    // Short campaigns are not required to reach rare situations.
     tally.failed.is_empty() && (missing.is_empty() || tally.runs < enough)
 }
 

@@ -1,4 +1,4 @@
-//! The faults of a run: drawn as it goes, each undone after a while, all undone at the end.
+//! Random fault injection. Faults are reverted after a random delay, or at the end of the run.
 
 use std::time::Duration;
 
@@ -16,18 +16,18 @@ use crate::world::breakdown::DELIBERATE;
 use crate::world::network::{Path, Paths};
 use crate::world::site::Site;
 
-/// How often faults are considered.
+/// Interval between fault injection rounds.
 const INTERVAL: Duration = Duration::from_millis(100);
-/// Intervals in ten seconds: the unit of the rates.
+/// Number of intervals in ten seconds. Fault rates are expressed per ten seconds.
 const INTERVALS: u64 = 100;
-/// Scheduler steps into a tick at which a crash may fall.
+/// Maximum number of scheduler steps into a tick at which a crash can occur.
 pub const CRASH_STEPS_MAX: u64 = 60;
-/// Of a hundred crashes so many take other nodes of the region along.
+/// Percentage of crashes that also take down other nodes in the region.
 const MORE_NODES_PERCENT: u64 = 25;
-/// A clock is set wrong by up to so much: five minutes.
+/// Maximum clock offset injected by a clock jump (five minutes).
 pub const CLOCK_JUMP_MS_MAX: u64 = 300_000;
 
-/// What undoes a fault.
+/// An action that reverts a fault.
 #[derive(Debug, Clone, Copy)]
 enum Remedy {
     Boot(Site),
@@ -37,23 +37,23 @@ enum Remedy {
     Path(Site, Site, Path),
 }
 
-/// Draws and undoes faults.
+/// Injects and reverts random faults.
 pub struct Chaos {
     dice: Dice,
     faults: Faults,
-    /// Of each region: they share its rates.
+    /// Nodes per region. A region's fault rates are divided among its nodes.
     nodes: u64,
     clock_error_ms: u64,
     drift_ppm: u64,
     isolation: Option<Isolation>,
     next: Moment,
     remedies: Vec<(Moment, Remedy)>,
-    /// The paths as they are without faults.
+    /// Network path settings in the absence of faults.
     normal: Paths,
 }
 
 impl Chaos {
-    /// The faults of a mix.
+    /// Creates an injector for the faults configured in `mix`.
     pub fn new(mix: &Mix, normal: Paths) -> Self {
         Self {
             dice: Dice::new(mix.seed, "chaos"),
@@ -68,7 +68,7 @@ impl Chaos {
         }
     }
 
-    /// Clocks are never quite right.
+    /// Gives every clock a random offset and drift.
     pub fn set_clocks(&self, world: &World) {
         for site in world.sites() {
             let offset = self.dice.error(self.clock_error_ms);
@@ -77,7 +77,7 @@ impl Chaos {
         }
     }
 
-    /// Does what is due.
+    /// Reverts expired faults and injects any that are due.
     pub fn act(&mut self, world: &mut World) {
         let now = world.now();
         let due = self.remedies.extract_if(.., |(at, _)| *at <= now);
@@ -165,7 +165,7 @@ impl Chaos {
         }
     }
 
-    /// The node, and now and then others of its region that are up.
+    /// Picks the nodes to crash: `site`, and occasionally other running nodes in its region.
     fn some_with(&self, world: &World, site: Site) -> Vec<Site> {
         let mut struck = vec![site];
         if self.nodes > 1 && self.dice.percent(MORE_NODES_PERCENT) {
@@ -177,8 +177,9 @@ impl Chaos {
         struck
     }
 
-    /// The directions that a cut between two nodes takes along: of a region of several nodes now and then a node loses all
-    /// others of its region, or all others at all, or its region loses another region.
+    /// Picks the directed links to cut. Single-node regions always cut `site` from `peer`.
+    /// Multi-node regions may instead isolate `site` from its region, `site` from all nodes, or its
+    /// region from the peer's region.
     fn cut_with(&self, world: &World, site: Site, peer: Site) -> Vec<(Site, Site)> {
         let kind = if self.nodes == 1 { 0 } else { self.dice.below(4) };
         let (ours, theirs) = match kind {
@@ -192,7 +193,8 @@ impl Chaos {
         cut
     }
 
-    /// The directions between a node with some others of its region and the rest of it.
+    /// Splits the region of `site` into two random groups and returns the directed links between
+    /// them.
     fn halves(&self, world: &World, site: Site) -> Vec<(Site, Site)> {
         let mut others = world.sites_of(site.region);
         others.retain(|other| *other != site);
@@ -261,13 +263,14 @@ impl Chaos {
 
     fn undo(&mut self, world: &mut World, remedy: Remedy) {
         match remedy {
-            // One that is still stopping boots when it has stopped.
+            // Wait for shutdown to finish before booting the node.
             Remedy::Boot(site) if world.is_stopping(site) => {
                 self.later(world, Duration::from_secs(1), Remedy::Boot(site));
             }
             Remedy::Boot(site) => {
                 let percent = self.faults.stray_row_percent;
-                // Only then: other runs draw what they have always drawn.
+                // Consume randomness only if this fault is enabled, so that other runs keep their
+                // random sequence.
                 if percent > 0 && self.dice.percent(percent) && !world.is_up(site) {
                     let (is_in_digest, is_stuck) = (self.dice.percent(50), self.dice.percent(30));
                     world.machine(site).disk.add_stray_row(is_in_digest, is_stuck);
@@ -286,7 +289,7 @@ impl Chaos {
         }
     }
 
-    /// Undoes every fault.
+    /// Reverts all faults.
     pub fn heal(&mut self, world: &mut World) {
         world.recorder().event("all faults healed");
         self.remedies.clear();
@@ -307,7 +310,7 @@ impl Chaos {
         self.tend(world);
     }
 
-    /// Boots what is down and resumes what is paused: what an operator does until all is well.
+    /// Acts as an operator during recovery: boots stopped nodes and resumes paused links.
     pub fn tend(&self, world: &mut World) {
         for site in world.sites() {
             if !world.is_up(site) {
@@ -320,7 +323,8 @@ impl Chaos {
             if context.failures.restarts() > 0 {
                 world.recorder().reached("partition started again");
             }
-            // What broke down too often is not started again by itself.
+            // A partition that failed too often is not restarted automatically, so restart the
+            // node.
             let partitions = &context.partitions;
             let has_given_up = |partition| partitions.read(partition, |view| view.stopped.clone());
             let given_up = partitions.ids().find_map(has_given_up);
@@ -351,7 +355,8 @@ fn both_ways(pairs: Vec<(Site, Site)>) -> Vec<(Site, Site)> {
         .collect()
 }
 
-/// An operator's call to a node. An answer is not waited for: if the node is down, nothing happens.
+/// Sends a link admin request to a node without waiting for the response. Has no effect if the node
+/// is down.
 fn command(world: &World, site: Site, peer: RegionId, verb: &'static str) {
     let request = Request::post(format!("/v1/cluster/links/{peer}/{verb}"))
         .body(Body::empty())
@@ -366,8 +371,11 @@ fn command(world: &World, site: Site, peer: RegionId, verb: &'static str) {
     });
 }
 
-/// A node has repaired no more than has gone from its disk of what nobody has written. Else it reports what it has not done, or has replaced
-/// rows that nobody has damaged, which would hide what made them differ.
+/// Checks that a node reports no more repairs than the number of injected stray rows removed from
+/// its disk.
+///
+/// A higher count means that it either overreported or replaced rows that were never deliberately
+/// corrupted, which would mask the cause of a divergence.
 pub fn check_repairs(world: &World, site: Site, context: &NodeContext) {
     let (repaired, removed) = (
         context.scrub().repaired,

@@ -1,4 +1,5 @@
-//! The mutation corpus: switches each known bug on and says within how many seeds it is found, and by which checker.
+//! Mutation corpus: enables each known bug and reports how many seeds it takes to detect and which
+//! checkers detect it.
 
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
@@ -14,15 +15,16 @@ use crate::workload::Workload;
 use crate::world::disk::DiskSpeed;
 use crate::world::recorder::Events;
 
-/// A bug that so many seeds do not show would be missed in practice: a campaign has a thousand and more.
+/// Seed budget per mutation. A bug that needs more could be missed by a typical campaign of 1,000
+/// seeds.
 const SEEDS_MAX: u64 = 400;
 
-/// The bug of a name.
+/// Looks up a mutation by name.
 pub fn named(name: &str) -> Option<Mutation> {
     Mutation::ALL.into_iter().find(|bug| format!("{bug:?}") == name)
 }
 
-/// Bugs of the groups of a region of several nodes.
+/// Mutations that only affect the Raft groups of multi-node regions.
 const OF_GROUPS: [Mutation; 13] = [
     Mutation::ForgetVote,
     Mutation::AppendBeforeSync,
@@ -46,15 +48,16 @@ const OF_ROLLBACKS: [Mutation; 3] = [
     Mutation::TrustDiskWithoutPeers,
 ];
 
-/// Bugs that are hunted in regions of several nodes, too, which do by other ways what a region of one does.
+/// Mutations tested in both single-node and multi-node regions, which use different code paths.
 const OF_BOTH: [Mutation; 1] = [Mutation::HandOverAtOnce];
 
-/// Hunted only when asked for (docs/testing.md): not found in any time that one would wait, since a leader with a slow clock must be elected
-/// within milliseconds after a stamp was promised that it has not applied.
+/// Mutations tested only on request (docs/testing.md). Detection takes impractically long: a leader
+/// with a slow clock must be elected within milliseconds of the publication of a closed timestamp
+/// that it has not applied.
 const ELUSIVE: [Mutation; 2] = [Mutation::ForgetToldFloor, Mutation::PromiseByNewVoters];
 
-/// What a bug is looked for in: what the seed draws for regions of so many nodes, three for bugs of groups, with more of what
-/// some of them need than seeds draw, so that no hunt takes long.
+/// Returns the seed's run configuration, biased toward the conditions that expose `bug`. Raft
+/// mutations override `nodes` to get multi-node regions.
 pub fn mix(seed: u64, nodes: u64, bug: Mutation) -> Mix {
     if OF_ROLLBACKS.contains(&bug) {
         return rollback::mix(seed);
@@ -69,23 +72,23 @@ pub fn mix(seed: u64, nodes: u64, bug: Mutation) -> Mix {
     match bug {
         Mutation::LookAtOwnRows | Mutation::HandOverAtOnce => move_homes(&mut mix),
         Mutation::TokenFromTable => read_and_roam(&mut mix),
-        // Rows are joined only where logs end.
+        // Rows are only merged by a resync, which requires truncated logs.
         Mutation::JoinRemoved | Mutation::JoinUnseen | Mutation::VectorBeforeRows => {
             mix = longer_than_the_log(seed);
-            // What one side has removed or added while the other was away.
+            // Produce additions and removals while the other region is unreachable.
             mix.workload.sets = 20;
             mix.workload.deletes_percent = 30;
         }
         Mutation::RepairUnread => mix = rows_that_nobody_has_written(seed),
         Mutation::CompareWithoutMask => compare_while_written(&mut mix),
-        // Nodes that were away need snapshots.
+        // Force lagging nodes to catch up from snapshots.
         Mutation::SnapshotWithoutVector => mix.raft_entries_kept = 8,
         Mutation::ReadWithoutLease => read_at_old_leaders(&mut mix),
         Mutation::ForgetToldFloor => differ_in_time(&mut mix),
         Mutation::VoteUnlearned => change_nodes(&mut mix, Coming::Replace),
         Mutation::OneIncarnationOfAllDisks => change_nodes(&mut mix, Coming::Empty),
         Mutation::ServeRemoved => change_nodes(&mut mix, Coming::Remove),
-        // Only where there are more nodes than copies are any given up.
+        // Replicas are only dropped if the node count exceeds the replication factor.
         Mutation::DropUnasked | Mutation::VoteAfterDropping => {
             change_nodes(&mut mix, Coming::Replace);
             mix.nodes = 4;
@@ -110,7 +113,7 @@ fn only(coming: Coming) -> Option<Comings> {
     })
 }
 
-/// Nodes come and go all the time, and die meanwhile.
+/// Configures frequent membership changes combined with crashes.
 fn change_nodes(mix: &mut Mix, coming: Coming) {
     mix.regions = 1;
     mix.partitions = 4;
@@ -122,7 +125,7 @@ fn change_nodes(mix: &mut Mix, coming: Coming) {
     };
 }
 
-/// The same clients with nothing but registers.
+/// Restricts a workload to register operations.
 fn registers_only(workload: &Workload) -> Workload {
     Workload {
         registers: 1,
@@ -139,7 +142,8 @@ fn registers_only(workload: &Workload) -> Workload {
     }
 }
 
-/// Leaders lose the others of their region, and clients go on reading there, who would wait if they wrote.
+/// Partitions leaders from their followers while clients keep reading from them. Writes are rare
+/// because they would block the clients.
 fn read_at_old_leaders(mix: &mut Mix) {
     mix.regions = 1;
     mix.partitions = 8;
@@ -157,7 +161,7 @@ fn read_at_old_leaders(mix: &mut Mix) {
     };
 }
 
-/// Clients read what was written a moment ago, and go on in a region where it has not come yet.
+/// Makes clients read recent writes and then move to a region that has not received them.
 fn read_and_roam(mix: &mut Mix) {
     mix.partitions = 4;
     mix.delay_ms = (60, 80);
@@ -173,8 +177,8 @@ fn read_and_roam(mix: &mut Mix) {
     };
 }
 
-/// Homes move all the time and stay up, and clients ask them for little else. Disks stall and packets are lost, so that a node hears of
-/// a move later than of what follows from it.
+/// Configures frequent home region handovers, no crashes and mostly strong operations. Disk stalls
+/// and packet loss make nodes see the effects of a handover before the handover itself.
 fn move_homes(mix: &mut Mix) {
     mix.regions = 2;
     mix.partitions = 8;
@@ -203,8 +207,8 @@ fn move_homes(mix: &mut Mix) {
     };
 }
 
-/// Leaders with clocks that are far apart follow each other. One that was away has not stored the floor that its voters know, and
-/// writes are so few that it has seen no later stamp either.
+/// Configures frequent leader changes under large clock skew. A returning node has not persisted
+/// its voters' timestamp floor, and writes are too rare to have advanced its clock.
 fn differ_in_time(mix: &mut Mix) {
     mix.regions = 2;
     mix.partitions = 4;
@@ -224,7 +228,7 @@ fn differ_in_time(mix: &mut Mix) {
     };
 }
 
-/// Regions compare their rows all the time, while changes take their time to come: other regions agree on a row that is out of date.
+/// Runs frequent scrubs under slow replication, so that the other regions agree on a stale row.
 fn compare_while_written(mix: &mut Mix) {
     mix.regions = 3;
     mix.partitions = 1;
@@ -243,8 +247,8 @@ fn compare_while_written(mix: &mut Mix) {
     };
 }
 
-/// Clients upload all the time, and no other region can give back what is lost. Bytes that nobody needs go sooner than a row is written: only
-/// pins keep those that are needed again.
+/// Configures continuous uploads in a single region, so that no peer can restore lost chunks. The
+/// garbage collection grace period is shorter than a row write, so only pins protect reused chunks.
 fn upload_much(mix: &mut Mix) {
     mix.regions = 1;
     mix.uploaders = 6;
@@ -256,7 +260,7 @@ fn upload_much(mix: &mut Mix) {
     mix.faults = Faults::default();
 }
 
-/// The checkers that find something.
+/// Runs `mix` and returns the comma-separated names of the checkers that report violations.
 fn found_by(mix: &Mix, bug: Option<Mutation>) -> String {
     let report = match bug {
         Some(_) => run(mix, bug, Events::Dropped),
@@ -270,7 +274,8 @@ fn found_by(mix: &Mix, bug: Option<Mutation>) -> String {
     by.into_iter().collect::<Vec<_>>().join(", ")
 }
 
-/// Hunts a bug, and says within how many seeds it is found and by what; true when it was the bug that was found.
+/// Runs seeds until `bug` is detected and prints the result. Returns `true` if a seed fails with
+/// the bug and passes without it.
 fn hunt(bug: Mutation, nodes: u64) -> bool {
     let name = match nodes {
         1 => format!("{bug:?}"),
@@ -294,7 +299,8 @@ fn hunt(bug: Mutation, nodes: u64) -> bool {
     false
 }
 
-/// Hunts every bug, or only one, in regions of so many nodes; true when each was found.
+/// Tests the whole corpus, or just the mutation `only` with `nodes` nodes per region. Returns
+/// `true` if all were detected.
 pub fn check(only: Option<Mutation>, nodes: u64) -> bool {
     let bugs: Vec<(Mutation, u64)> = match only {
         Some(bug) => vec![(bug, nodes)],

@@ -1,16 +1,16 @@
-//! Seeded random numbers. Each purpose has a generator of its own, so that a change in how one is used does not shift what
-//! the others give.
+//! Seeded random number generation. Each purpose has an independent stream, so changing how one
+//! stream is used does not affect the others.
 
 use std::time::Duration;
 
 use atoll::ports::entropy::{Entropy as _, SeededEntropy};
 
-/// A seeded generator.
+/// A deterministic random number generator.
 #[derive(Debug)]
 pub struct Dice(SeededEntropy);
 
 impl Dice {
-    /// The generator of a seed for one purpose.
+    /// Creates the stream for `seed` and `purpose`.
     pub fn new(seed: u64, purpose: &str) -> Self {
         let hash = blake3::hash(purpose.as_bytes());
         let front = hash.as_bytes().first_chunk().expect("a hash has 32 bytes");
@@ -19,33 +19,33 @@ impl Dice {
         Self(numbers)
     }
 
-    /// The same numbers, for a node.
+    /// Converts the stream into an entropy source for a node.
     pub fn into_entropy(self) -> SeededEntropy {
         self.0
     }
 
-    /// A number below `end`, which is not 0.
+    /// Returns a number in `0..end`. Panics if `end` is zero.
     pub fn below(&self, end: u64) -> u64 {
-        // The bias of a remainder is far below what any run could notice.
+        // The modulo bias is negligible here.
         self.0.next_u64() % end
     }
 
-    /// A number from `low` to `high`, both included.
+    /// Returns a number in `low..=high`.
     pub fn between(&self, low: u64, high: u64) -> u64 {
         low + self.below(high - low + 1)
     }
 
-    /// True `percent` times in a hundred.
+    /// Returns `true` with probability `percent / 100`.
     pub fn percent(&self, percent: u64) -> bool {
         self.below(100) < percent
     }
 
-    /// True `permille` times in a thousand.
+    /// Returns `true` with probability `permille / 1000`.
     pub fn permille(&self, permille: u64) -> bool {
         self.below(1000) < permille
     }
 
-    /// A number from 1 to `high` so many times in a hundred, and 0 otherwise.
+    /// Returns a number in `1..=high` with probability `percent / 100`, and zero otherwise.
     pub fn sometimes(&self, percent: u64, high: u64) -> u64 {
         if self.percent(percent) {
             self.between(1, high)
@@ -54,18 +54,18 @@ impl Dice {
         }
     }
 
-    /// A number from -`highest` to `highest`.
+    /// Returns a number in `-highest..=highest`.
     pub fn error(&self, highest: u64) -> i64 {
         self.between(0, 2 * highest).cast_signed() - highest.cast_signed()
     }
 
-    /// A time up to `longest`.
+    /// Returns a duration of at most `longest`.
     pub fn up_to(&self, longest: Duration) -> Duration {
         let micros = u64::try_from(longest.as_micros()).unwrap_or(u64::MAX - 1);
         Duration::from_micros(self.between(0, micros))
     }
 
-    /// A time around `mean`, exponentially distributed in steps: mostly short, sometimes long.
+    /// Returns a duration from a roughly exponential distribution with the given mean.
     pub fn around(&self, mean: Duration) -> Duration {
         let mut total = self.up_to(mean);
         while self.percent(50) && total < mean * 8 {
@@ -74,12 +74,12 @@ impl Dice {
         total
     }
 
-    /// One of them.
+    /// Returns a random element of `choices`.
     pub fn pick<'a, T>(&self, choices: &'a [T]) -> &'a T {
         &choices[self.index(choices.len())]
     }
 
-    /// The position of one of so many.
+    /// Returns an index in `0..count`.
     pub fn index(&self, count: usize) -> usize {
         usize::try_from(self.below(count as u64)).expect("the index is less than a usize")
     }

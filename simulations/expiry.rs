@@ -1,5 +1,5 @@
-//! Records that expire, under clocks that are minutes wrong: all regions must agree on what has expired, and a span must last as
-//! long everywhere as its writer has asked for.
+//! Checks record expiry under minutes of clock skew. All regions must agree on which records have
+//! expired, and each record must live for its requested TTL everywhere.
 
 use std::time::Duration;
 
@@ -15,15 +15,16 @@ use crate::mix::Mix;
 use crate::run::{ANSWER_TIME, ask};
 use crate::world::{Called, Gateway, World, time};
 
-/// Of a hundred runs so many end with this: it takes 12 seconds, as long as a short run.
+/// Percentage of runs that end with the expiry check. It takes 12 seconds, as long as a short run.
 const RUNS_PERCENT: u64 = 25;
-/// While clients work, one record after about this.
+/// Mean interval between writes of expiring records.
 const PAUSE: Duration = Duration::from_millis(500);
-/// Until every node has seen that its clock is wrong: a window of heartbeats, and a look at it.
+/// Time for every node to detect its clock offset: one heartbeat window plus one check.
 const NOTICED_AFTER: Duration = Duration::from_secs(5);
-/// What is written at the end lasts so long.
+/// TTL of the record written by the final check.
 const SPAN: Duration = Duration::from_secs(5);
-/// It may end so much earlier or later: `max_clock_drift_ms`, and what delays that differ by direction hide of a clock.
+/// Allowed error in the expiry time: `max_clock_drift_ms` plus the offset hidden by asymmetric
+/// latency.
 const TOLERANCE: Duration = Duration::from_secs(1);
 
 fn put(key: &str, span: Duration) -> Request<Body> {
@@ -34,19 +35,19 @@ fn put(key: &str, span: Duration) -> Request<Body> {
         .expect("the request path is valid")
 }
 
-/// Writes what expires while faults go on, wherever it is taken.
+/// Writes expiring records to random regions during fault injection.
 pub async fn write(gateway: Gateway, regions: Vec<RegionId>, dice: Dice, tick: Duration, until: Moment) {
     while time::now() < until {
         tokio::time::sleep(dice.around(PAUSE)).await;
         let key = format!("x{}", dice.below(20));
         let span = Duration::from_secs(dice.between(1, 90));
         let region = *dice.pick(&regions);
-        // Whatever comes of it: what counts is that regions agree.
+        // The outcome is irrelevant as long as the regions agree.
         let _ = gateway.call(region, put(&key, span), tick, ANSWER_TIME).await;
     }
 }
 
-/// What a region lists.
+/// Lists the expiring records in a region.
 async fn listed(gateway: &Gateway, region: RegionId, tick: Duration) -> Result<String, String> {
     let request = Request::get(format!("/v1/data/{EXPIRING}/registers"))
         .body(Body::empty())
@@ -59,8 +60,10 @@ async fn listed(gateway: &Gateway, region: RegionId, tick: Duration) -> Result<S
     }
 }
 
-/// Sets the clocks of a region wrong. A removed node that still runs may have an old configuration, so some nodes hear it and others
-/// do not: it shows the middle of the members' clocks, which is then the same for all.
+/// Gives each member of a region a random clock offset.
+///
+/// A removed node that is still running may have a stale configuration and reach only some nodes.
+/// It gets the members' median offset so that all nodes compute the same median.
 fn set_clocks(world: &World, region: RegionId, dice: &Dice) {
     let members = world.members_of(region);
     let offsets: Vec<i64> = members.iter().map(|_| dice.error(CLOCK_JUMP_MS_MAX)).collect();
@@ -75,7 +78,7 @@ fn set_clocks(world: &World, region: RegionId, dice: &Dice) {
     }
 }
 
-/// Sets all clocks wrong, and looks at what expires then.
+/// Skews all clocks and verifies expiry, in a random subset of runs.
 pub fn check(mix: &Mix, world: &mut World) {
     let dice = Dice::new(mix.seed, "expiry");
     if !dice.percent(RUNS_PERCENT) {
@@ -129,7 +132,8 @@ async fn look(
     agree(gateway, regions, tick).await
 }
 
-/// Regions list the same; what expires between two looks may differ for a moment.
+/// Waits for all regions to return the same listing. Listings may differ briefly if a record
+/// expires between requests.
 async fn agree(gateway: &Gateway, regions: &[RegionId], tick: Duration) -> Result<(), String> {
     let begun = time::now();
     loop {

@@ -1,4 +1,4 @@
-//! What is there in the end: what reads show, and what stands in the stores.
+//! Collects the final state of a run: read results and storage contents.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -12,11 +12,11 @@ use crate::run::{ANSWER_TIME, ask, call};
 use crate::workload::{History, read_all, read_at_home, read_from_node};
 use crate::world::{Called, Membership, World};
 
-/// Looks at every region; what cannot be looked at is a violation.
+/// Collects every region's final state. Failure to inspect a region is a violation.
 pub fn gather(world: &mut World, history: &History) -> BTreeMap<RegionId, FinalRegion> {
     let (records, delay): (Vec<RecordId>, Duration) = (history.records().into_iter().collect(), world.tick);
     let mut finals = BTreeMap::new();
-    // One read after the other, each of some ticks.
+    // Reads are sequential, and each takes a few ticks.
     let count = u32::try_from(records.len()).unwrap_or(u32::MAX);
     let timeout = ANSWER_TIME * 2 + delay * 8 * count;
     for region in world.regions() {
@@ -39,7 +39,7 @@ pub fn gather(world: &mut World, history: &History) -> BTreeMap<RegionId, FinalR
     finals
 }
 
-/// How far the nodes of a region are, for people.
+/// Adds each node's Raft progress to the trace, for debugging.
 fn tell_progress(world: &World, region: RegionId) {
     for site in world.sites_of(region) {
         let Some(context) = world.context(site) else {
@@ -56,7 +56,7 @@ fn tell_progress(world: &World, region: RegionId) {
     }
 }
 
-/// What a region has removed answers nothing, not even what asks for no more than it has.
+/// Checks that removed nodes reject even node-local reads.
 fn check_removed(world: &mut World, region: RegionId) {
     let delay = world.tick;
     let mut removed = world.sites_of(region);
@@ -75,7 +75,7 @@ fn check_removed(world: &mut World, region: RegionId) {
     }
 }
 
-/// Whoever is the home in the end, and wherever a client asks: it answers.
+/// Checks that a strong read sent to `region` succeeds, wherever the home region is.
 fn check_home(world: &mut World, region: RegionId) {
     let answered = call(world, region, read_at_home());
     if !matches!(&answered, Called::Answered(response) if matches!(response.status().as_u16(), 200 | 404)) {

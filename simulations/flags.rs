@@ -1,5 +1,6 @@
-//! Flags: some client turns them while faults go on, in any region. In the end each must be on where an enable was seen by nobody who has written
-//! the flag later, and else off: an enable wins over a concurrent disable.
+//! Enable-wins flag workload and checker. A client toggles flags in random regions during fault
+//! injection. A flag must end up enabled if and only if some enable was not observed by any later
+//! write.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -19,11 +20,11 @@ use crate::evidence::{Evidence, Moment, Settled, Violation};
 use crate::run::ANSWER_TIME;
 use crate::world::{Gateway, time};
 
-/// One write after about this.
+/// Mean interval between writes.
 const PAUSE: Duration = Duration::from_millis(300);
 const DELETES_PERCENT: u64 = 10;
 
-/// Turns flags, wherever it is taken.
+/// Sets and deletes flags in random regions.
 pub async fn write(gateway: Gateway, regions: Vec<RegionId>, dice: Dice, tick: Duration, until: Moment) {
     while time::now() < until {
         tokio::time::sleep(dice.around(PAUSE)).await;
@@ -36,15 +37,15 @@ pub async fn write(gateway: Gateway, regions: Vec<RegionId>, dice: Dice, tick: D
         };
         let request = request.expect("the request path is valid");
         let region = *dice.pick(&regions);
-        // Whatever comes of it: the logs say what was done.
+        // Ignore the outcome: the checker uses the logs.
         let _ = gateway.call(region, request, tick, ANSWER_TIME).await;
     }
 }
 
-/// The writes of one flag that are in any log, by their names.
+/// All logged writes to one flag, by dot.
 type Writes<'a> = BTreeMap<Dot, (&'a Commit, &'a Delta)>;
 
-/// All that is wrong in the end.
+/// Returns a violation for each flag whose final state does not match its logged writes.
 pub fn check(evidence: &Evidence) -> Vec<Violation> {
     let mut flags: BTreeMap<Vec<u8>, (&RecordId, Writes<'_>)> = BTreeMap::new();
     for logged in &evidence.logged {

@@ -1,4 +1,4 @@
-//! Watches the states of the regions during a run.
+//! Monitors region health during a run.
 
 use std::time::Duration;
 
@@ -9,7 +9,8 @@ use atoll::ports::clock::Clock as _;
 use crate::evidence::HealthHistory;
 use crate::world::World;
 
-/// The first node that is not healthy, though all are equal and at rest.
+/// Describes the first serving node that is not healthy, if any. Called once the cluster has
+/// converged and is idle.
 pub fn first_unhealthy(world: &World) -> Option<String> {
     let members = world.members_serving().unwrap_or_default();
     members.iter().find_map(|(site, context)| {
@@ -20,7 +21,7 @@ pub fn first_unhealthy(world: &World) -> Option<String> {
     })
 }
 
-/// Notes the states that regions have gone through.
+/// Records new health transitions.
 pub fn note_changes(world: &World) {
     let recorder = world.recorder();
     for site in world.sites() {
@@ -28,7 +29,7 @@ pub fn note_changes(world: &World) {
             continue;
         };
         let seen = recorder.changes_seen(boot_id);
-        // Nearly always: looking is cheap then.
+        // Fast path: no new transitions.
         if context.health.changes() == seen as u64 {
             continue;
         }

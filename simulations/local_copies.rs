@@ -1,5 +1,6 @@
-//! What the nodes of a region have on their disks, partition by partition: those that hold one have the same, and the others nothing of
-//! it. Together they are what the region has.
+//! Compares the on-disk state of a region's nodes. All replicas of a partition must be identical,
+//! and other nodes must have no data for it. The replicas are then combined into the region's final
+//! state.
 
 use std::collections::BTreeMap;
 
@@ -22,7 +23,8 @@ use crate::evidence::{FinalRegion, Shown};
 use crate::world::World;
 use crate::world::site::Site;
 
-/// What is compared byte by byte: rows, listing index, log with its index, and what is remembered of requests.
+/// Column families compared byte for byte: rows, the listing index, the log and its index, and
+/// idempotency records.
 const FAMILIES: [Family; 5] = [
     Family::Rows,
     Family::Names,
@@ -31,19 +33,20 @@ const FAMILIES: [Family; 5] = [
     Family::Idempotency,
 ];
 
-/// All that a node has of one partition.
+/// One node's data for one partition.
 #[derive(Debug, Default, PartialEq)]
 struct LocalCopy {
     families: BTreeMap<Family, BTreeMap<Bytes, Bytes>>,
     losers: BTreeMap<Bytes, LedgerEntry>,
     vector: Option<VersionVector>,
-    /// As the node answers it.
+    /// Digest reported by the node.
     digest: DigestSum,
-    /// As its rows make it.
+    /// Digest recomputed from the rows.
     scanned: DigestSum,
 }
 
-/// What a region has in the end; what its nodes have differently is a violation, and so is what they have and should not.
+/// Collects a region's final state, reporting divergent replicas and leftover data as violations.
+/// Returns `None` if a partition has no replica.
 pub fn of_region(world: &World, region: RegionId, reads: BTreeMap<RecordId, Shown>) -> Option<FinalRegion> {
     let recorder = world.recorder();
     let mut held: BTreeMap<PartitionId, (Site, LocalCopy)> = BTreeMap::new();
@@ -149,7 +152,7 @@ fn of_node(world: &World, site: Site) -> Result<BTreeMap<PartitionId, LocalCopy>
                 continue;
             }
             let loser = decode_ledger_entry(&value).map_err(|error| error.to_string())?;
-            // Of rows that nobody has written.
+            // Skip entries created by repairing injected stray rows.
             if loser.reason != LossReason::Repaired {
                 copy.losers.insert(key, loser);
             }
@@ -184,7 +187,7 @@ fn partition_at(family: Family, key: &[u8], count: PartitionCount) -> Result<Par
         Family::Rows => RowKey::decode(key).map(|key| key.partition),
         Family::Names => NameKey::decode(key).map(|NameKey(id)| partition_of(&id.namespace, &id.key, count)),
         Family::Losers => LedgerKey::decode(key).map(|key| key.partition),
-        // All others begin with it.
+        // Keys in all other column families start with the partition ID.
         _ => {
             let front = key
                 .first_chunk()

@@ -1,4 +1,5 @@
-//! `simulate`: seeded runs of whole clusters on simulated clocks, networks and disks, and the checkers that judge them.
+//! `simulate`: deterministic simulation of whole clusters, with simulated clocks, networks and
+//! disks and a set of invariant checkers.
 //!
 //! ```text
 //! main ──> campaign ──> run ──> world (driver, network, disks, clocks), workload (clients), chaos (faults)
@@ -41,48 +42,49 @@ use clap::Parser;
 
 use crate::campaign::Campaign;
 
-/// As in the node itself: its tasks take and give back memory all the time.
+/// The same allocator as the server, because node tasks allocate heavily.
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
-/// Runs whole clusters on simulated clocks, networks and disks, and checks what must be true of them.
+/// Runs whole clusters on simulated clocks, networks and disks, and checks their invariants.
 #[derive(Debug, Parser)]
 #[command(name = "simulate")]
 struct Arguments {
-    /// Repeat the run of one seed and show its last events.
+    /// Replay one seed, and print its last events if it fails.
     #[arg(long, conflicts_with_all = ["seeds", "minutes"])]
     seed: Option<u64>,
-    /// How many seeds to run.
+    /// Number of seeds to run.
     #[arg(long, default_value_t = 100)]
     seeds: u64,
-    /// The first of them.
+    /// First seed to run.
     #[arg(long, default_value_t = 1)]
     first: u64,
-    /// How many nodes each region has.
+    /// Number of nodes per region.
     #[arg(long, default_value_t = 1, conflicts_with_all = ["mutations", "scenarios"], value_parser = clap::value_parser!(u64).range(1..=5))]
     nodes: u64,
     /// Restore disks from snapshots, in regions of one, three and five nodes.
     #[arg(long, conflicts_with_all = ["nodes", "mutations", "scenarios", "bug"])]
     rollbacks: bool,
-    /// Run each seed twice, to see that both runs are the same.
+    /// Run each seed twice to check determinism.
     #[arg(long, conflicts_with_all = ["seed", "minutes", "mutations", "scenarios"])]
     twice: bool,
-    /// Run for so many minutes instead, from a seed of the clock on.
+    /// Run for this many minutes, starting from a time-based seed.
     #[arg(long, conflicts_with = "seeds")]
     minutes: Option<u64>,
-    /// See whether every known bug would be found.
+    /// Check that every known bug in the mutation corpus is detected.
     #[arg(long, conflicts_with_all = ["seed", "minutes"])]
     mutations: bool,
-    /// Run the named scenarios: a day apart, and others that no seed draws.
+    /// Run the predefined scenarios, such as a day-long partition, that random seeds do not
+    /// generate.
     #[arg(long, conflicts_with_all = ["seed", "minutes", "mutations"])]
     scenarios: bool,
-    /// Switch one known bug on, or hunt only that.
+    /// Search for a seed that detects this mutation, or enable it for the run given by --seed.
     #[arg(long, conflicts_with_all = ["seeds", "minutes", "twice", "scenarios"], value_name = "NAME")]
     bug: Option<String>,
-    /// With --seed: write all events into this file.
+    /// With --seed: write all events to this file.
     #[arg(long, requires = "seed", value_name = "FILE")]
     trace: Option<PathBuf>,
-    /// With --seed: show all log lines of the nodes too.
+    /// With --seed: also print node logs.
     #[arg(long, requires = "seed", num_args = 0..=1, default_missing_value = "info", value_name = "LEVEL")]
     logs: Option<tracing::Level>,
 }

@@ -1,5 +1,5 @@
-//! Who is in the groups of a region, by the disks of its nodes: whether that is what is wanted, and whether nobody votes who
-//! has nothing.
+//! Checks Raft membership as stored on each node's disk: it must reach the desired configuration,
+//! and every voter must have state for its partition.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::ControlFlow;
@@ -16,10 +16,10 @@ use crate::evidence::Moment;
 use crate::world::World;
 use crate::world::site::Site;
 
-/// How often the voters are looked at.
+/// Interval between voter checks.
 const INTERVAL: Duration = Duration::from_millis(50);
 
-/// How a region is to be: the roles of its nodes, and how many vote for each partition where there are so many.
+/// A region's desired node roles and number of voters per partition (capped by the node count).
 #[derive(Debug, Clone, Default)]
 pub struct Wanted {
     pub roles: BTreeMap<Site, NodeRole>,
@@ -27,13 +27,14 @@ pub struct Wanted {
 }
 
 impl Wanted {
-    /// What is not so yet, as far as nodes serve; none when all is.
+    /// Describes the first difference from the desired state among serving nodes, or returns `None`
+    /// if there is none.
     pub fn lacks(&self, world: &World, region: RegionId) -> Option<String> {
         let members = world.members_of(region).into_iter();
         let serving: Vec<Site> = members.filter(|site| world.serves(*site)).collect();
         for site in &serving {
             if is_alone(world, *site) {
-                // It knows no members, and has none but itself.
+                // A standalone node stores no membership and is its region's only member.
                 if self.roles.len() != 1 || !self.roles.contains_key(site) {
                     return Some(format!("{site} is running standalone"));
                 }
@@ -52,7 +53,8 @@ impl Wanted {
         partitions.find_map(|partition| lacks_copies(world, &serving, partition))
     }
 
-    /// What a node has of a partition: what it should have as a member, or nothing.
+    /// Checks one node's state for a partition. A member must host the partition, and a non-member
+    /// must have no state for it.
     fn lacks_at(&self, world: &World, site: Site, partition: PartitionId) -> Option<String> {
         let is_held = world.context(site)?.groups.holds(partition);
         let Some(applied) = world.applied(site, partition) else {
@@ -79,7 +81,8 @@ impl Wanted {
         let [voters] = found.voters.as_slice() else {
             return Some(format!("is in joint consensus: {:?}", found.voters));
         };
-        // All are in the region's group; in the others those who vote, and drained nodes that keep their copies.
+        // The region group includes every node. Other groups include only voters and drained nodes
+        // that retain their replicas.
         let may_be_in =
             |node: &RaftNodeId| voters.contains(node) || wanted.get(node) == Some(&NodeRole::Drained);
         let are_members = match partition {
@@ -105,7 +108,7 @@ fn is_alone(world: &World, site: Site) -> bool {
     context.is_some_and(|context| context.groups.is_alone())
 }
 
-/// Whether the members of a group have the partition.
+/// Describes a missing replica, or returns `None` if every serving group member has the partition.
 fn lacks_copies(world: &World, serving: &[Site], partition: PartitionId) -> Option<String> {
     let has = |site: &Site| world.applied(*site, partition);
     let Some(applied) = serving.iter().find_map(has) else {
@@ -121,7 +124,8 @@ fn lacks_copies(world: &World, serving: &[Site], partition: PartitionId) -> Opti
     without.map(|site| format!("{site} has no state for partition {partition} yet"))
 }
 
-/// The members of a region with their roles, as a node that serves has them; none where it has the region to itself.
+/// Returns the region's members and roles according to `site`, or `None` if the node is standalone
+/// or not serving.
 pub fn members_by(world: &World, site: Site) -> Option<BTreeMap<MemberId, NodeRole>> {
     let applied = world.applied(site, REGION_GROUP).filter(|_| world.serves(site))?;
     let nodes = applied.members.nodes.into_iter();
@@ -129,7 +133,8 @@ pub fn members_by(world: &World, site: Site) -> Option<BTreeMap<MemberId, NodeRo
     Some(members.collect())
 }
 
-/// The fewest voters that a partition of a region has, as its nodes have them.
+/// Returns the size of the smallest voter set that any node in the region has applied for any
+/// partition.
 pub fn fewest_voters(world: &World, region: RegionId) -> usize {
     let mut counts = Vec::new();
     for site in world.members_of(region) {
@@ -144,16 +149,18 @@ pub fn fewest_voters(world: &World, region: RegionId) -> usize {
         .unwrap_or(0)
 }
 
-/// Looks at those who vote.
+/// Periodically checks that every voter has state for its partition.
 #[derive(Default)]
 pub struct VoterWatch {
     next: Moment,
-    /// The latest members of each group that any node has applied. A node that gets an old copy goes through those before again.
+    /// The latest membership of each group applied by any node. A node that installs an old
+    /// snapshot replays earlier memberships.
     latest: BTreeMap<(RegionId, PartitionId), (StoredLogId, StoredMembers)>,
 }
 
 impl VoterWatch {
-    /// Whoever votes has something: it learns before, and gives nothing up as long as it votes.
+    /// Checks that every voter has state. A node must catch up as a learner before voting and must
+    /// keep its replica while it is a voter.
     pub fn look(&mut self, world: &World) {
         if world.now() < self.next {
             return;
@@ -175,7 +182,7 @@ impl VoterWatch {
         let present: BTreeMap<MemberId, Site> = present.collect();
         for ((_, partition), (from, members)) in &self.latest {
             let voters = members.voters.iter().flatten().filter_map(RaftNodeId::member);
-            // Others have lost their disks.
+            // Skip voters whose disks were lost.
             for site in voters.filter_map(|voter| present.get(&voter)) {
                 let index = from.index;
                 if !has_anything(world, *site, *partition) && !is_left_out(world, *site, *partition, index) {
@@ -206,7 +213,8 @@ impl VoterWatch {
     }
 }
 
-/// Whether a later entry leaves a member out: it is agreed on, and gives its copy up, before anybody has applied that.
+/// Returns whether a log entry after `from` removes the member. The removal may be committed, and
+/// the replica dropped, before any node applies it.
 fn is_left_out(world: &World, site: Site, partition: PartitionId, from: RaftIndex) -> bool {
     let Some(own) = world.member(site).map(RaftNodeId::from) else {
         return false;

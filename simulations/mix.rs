@@ -1,5 +1,7 @@
-//! What one seed draws: the cluster, the workload and the faults. Each seed leaves some of them out (swarm testing: Groce
-//! et al. 2012), since faults and operations that are always there hide each other's bugs.
+//! Run parameters generated from a seed: the cluster, the workload and the faults.
+//!
+//! Each seed disables some faults and operations, because features that are always enabled mask
+//! each other's bugs (swarm testing, Groce et al. 2012).
 
 use std::collections::BTreeSet;
 use std::fmt::Write as _;
@@ -13,21 +15,21 @@ use crate::rollback::Rollback;
 use crate::workload::Workload;
 use crate::world::disk::DiskSpeed;
 
-/// The tick of a world that is drawn: nothing between processes is faster.
+/// Tick length for generated runs, which is also the minimum latency between processes.
 const TICK: Duration = Duration::from_millis(5);
-/// Regions that are left alone settle within so long: reconnecting takes up to 10 s of silence and 5 s of backoff, stamps
-/// of a clock that was wrong are refused until the others have come as far.
+/// Time limit for convergence once faults stop. Reconnecting takes up to 10 s of idle timeout plus
+/// 5 s of backoff, and timestamps from a skewed clock are rejected until the other clocks catch up.
 const SETTLE_TIME: Duration = Duration::from_secs(90);
 
-/// Runs are shorter than what operators wait until the loss of a majority counts.
+/// Delay before a lost quorum is reported. The production default is longer than a run.
 const QUORUM_LOST_MS: u64 = 4_000;
 
-/// Of a hundred runs so many have clients that upload objects.
+/// Percentage of runs in which clients upload objects.
 const UPLOADS_PERCENT: u64 = 40;
-/// What nobody needs goes while clients still work.
+/// Grace period for unreferenced chunks, short enough that they are collected while clients run.
 const GARBAGE_GRACE: Duration = Duration::from_secs(4);
 
-/// How often each fault is drawn, per ten seconds and region; 0 is never.
+/// Fault rates, in faults per region per ten seconds. Zero disables a fault.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct Faults {
     pub crash: u64,
@@ -42,71 +44,70 @@ pub struct Faults {
     pub clock: u64,
     pub pause: u64,
     pub slow: u64,
-    /// The nodes of a region are parted into two halves.
+    /// Network partitions that split a region's nodes into two halves.
     pub split: u64,
-    /// Of partitions' actors.
+    /// Panics in partition actors.
     pub breakdown: u64,
-    /// Of a hundred nodes that start again after a crash so many have a row that nobody has written.
+    /// Percentage of restarts after a crash in which a stray row is injected into the disk.
     pub stray_row_percent: u64,
 }
 
-/// One region cannot reach any other for a while.
+/// A period during which one region is partitioned from all other regions.
 #[derive(Debug, Clone, Copy)]
 pub struct Isolation {
-    /// Its position among the regions.
+    /// Index of the isolated region.
     pub region: usize,
-    /// When it begins.
     pub from: Duration,
-    /// When it ends.
     pub until: Duration,
 }
 
-/// How the nodes of regions come and go.
+/// Parameters for membership changes within regions.
 #[derive(Debug, Clone, Copy)]
 pub struct Comings {
-    /// How often somebody begins to change a region's nodes, per ten seconds and region.
+    /// Membership changes started per region per ten seconds.
     pub rate: u64,
-    /// Regions, from the first one on, that begin with one node.
+    /// Number of regions, counted from the first, that start with one node and then grow.
     pub grown: u64,
-    /// Only this is done, again and again.
+    /// Restricts the run to one kind of change.
     pub only: Option<Coming>,
 }
 
-/// What somebody does about the nodes of a region.
+/// A kind of membership change.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Coming {
-    /// Another node is added.
+    /// Adds a node.
     Add,
-    /// A node is drained, and maybe taken in again.
+    /// Drains a node, or reactivates a drained node.
     Drain,
-    /// A node is removed that keeps its disk.
+    /// Removes a node, leaving its disk intact.
     Remove,
-    /// A node is removed, and another one added before.
+    /// Adds a node and then removes another.
     Replace,
-    /// A node loses its disk, is removed, and comes back with an empty one.
+    /// Wipes a node's disk, removes the node and adds it again.
     Empty,
-    /// All nodes but one are removed.
+    /// Removes all nodes except one.
     Shrink,
 }
 
-/// Everything that a seed draws.
+/// The parameters of one run.
 #[derive(Debug, Clone)]
 pub struct Mix {
     pub seed: u64,
-    /// Nothing between processes is faster; delays are no shorter.
+    /// Simulation step, which is also the minimum latency between processes.
     pub tick: Duration,
     pub heartbeat_ms: u64,
     pub regions: u64,
-    /// Of each region.
+    /// Nodes per region.
     pub nodes: u64,
-    /// Of each partition, in regions that have so many nodes.
+    /// Replicas per partition, capped at the number of nodes in the region.
     pub copies: usize,
     pub partitions: u64,
     pub lanes: u64,
     pub batch_changes: u64,
     pub batch_delay_ms: u64,
     pub retention_bytes: u64,
-    /// Entries that a group's log keeps behind what is applied; with few of them nodes that were away get snapshots.
+    /// Number of applied entries that each Raft log retains. Small values force lagging nodes to
+    /// catch up from snapshots.
     pub raft_entries_kept: u64,
     pub delay_ms: (u64, u64),
     pub jitter_ms: u64,
@@ -114,40 +115,41 @@ pub struct Mix {
     pub duplicate_permille: u64,
     pub disk: DiskSpeed,
     pub clock_error_ms: u64,
-    /// Clocks run fast or slow by up to so many parts in a million.
+    /// Maximum clock drift in either direction, in parts per million.
     pub drift_ppm: u64,
     pub workload: Workload,
     pub faults: Faults,
-    /// Some records expire, and in some runs all clocks are minutes wrong in the end.
+    /// Whether clients write expiring records. Some such runs end with all clocks off by minutes.
     pub expiring: bool,
-    /// Clients that upload objects too large for a row.
+    /// Number of clients that upload objects too large to store inline.
     pub uploaders: u64,
-    /// How long bytes of objects stay that nobody needs; none for the default of a day, which no drawn run lasts.
+    /// Grace period for unreferenced chunks. `None` selects the default of one day, which is longer
+    /// than any generated run.
     pub garbage_grace: Option<Duration>,
-    /// In which a node reads all its rows once.
+    /// Time in which a node scrubs all of its rows once.
     pub scrub_interval: Duration,
-    /// None where regions keep the nodes that they have.
+    /// Membership changes, or `None` if membership is fixed.
     pub comings: Option<Comings>,
-    /// In named scenarios only.
+    /// Scheduled isolation of a region. Only named scenarios set this.
     pub isolation: Option<Isolation>,
     /// Replaces the usual workload and checkers with those of [`crate::rollback`].
     pub rollback: Option<Rollback>,
-    /// How long clients and faults go on.
+    /// Duration of the phase in which clients run and faults are injected.
     pub duration: Duration,
-    /// Regions that are left alone settle within so long.
+    /// Time limit for convergence once faults stop.
     pub settle_time: Duration,
 }
 
-/// As the configuration has it by default.
+/// The default replication factor.
 pub const COPIES: usize = 3;
 
-/// Regions of several nodes each.
+/// Maximum number of regions in runs with multi-node regions.
 const REGIONS_OF_SEVERAL_MAX: u64 = 3;
 
 const REGION_NAMES: [&str; 5] = ["ap", "eu", "sa", "us", "za"];
 
 impl Mix {
-    /// The mix of a seed.
+    /// Generates the parameters for `seed`, with one node per region.
     pub fn draw(seed: u64) -> Self {
         let dice = Dice::new(seed, "mix");
         let regions = *dice.pick(&[1, 2, 2, 3, 3, 3, 3, 4, 5]);
@@ -189,7 +191,8 @@ impl Mix {
         }
     }
 
-    /// The mix of a seed for regions of some nodes. Of several the world is no larger than a machine can bear.
+    /// Generates the parameters for `seed`, with `nodes` nodes per region. Multi-node runs cap the
+    /// number of regions to limit their cost.
     pub fn draw_with_nodes(seed: u64, nodes: u64) -> Self {
         let mut mix = Self::draw(seed);
         if nodes == 1 {
@@ -202,7 +205,7 @@ impl Mix {
             *Dice::new(seed, "raft entries kept").pick(&[8, 64, limits::RAFT_ENTRIES_KEPT]);
         let faults = &mut mix.faults;
         if mix.regions == 1 && faults.is_any() {
-            // Of the network, where there is one only inside the region.
+            // Single-region runs have no network faults by default, so add them between the nodes.
             let dice = Dice::new(seed, "faults inside a region");
             [faults.cut, faults.one_way_cut, faults.reset, faults.slow] =
                 [(); 4].map(|()| dice.sometimes(50, 3));
@@ -216,20 +219,22 @@ impl Mix {
         mix
     }
 
-    /// Adds clients that upload objects, in some runs. Not where nodes come and go: whoever removes a node must first wait until others have its
-    /// bytes, and nobody does here.
+    /// Adds uploading clients to some runs.
+    ///
+    /// Runs with membership changes are excluded. A node may only be removed once other nodes have
+    /// its chunks, and the simulated operator does not wait for that.
     pub fn with_uploads(mut self) -> Self {
         let dice = Dice::new(self.seed, "uploads");
         if dice.percent(UPLOADS_PERCENT) && self.comings.is_none() {
             self.uploaders = dice.between(1, 2);
-            // The grace time must be longer than a process freezes, than a clock is wrong, and than several nodes take to agree on a row.
+            // The grace period must exceed any process freeze, clock skew or Raft commit delay.
             let is_steady = self.nodes == 1 && self.faults.freeze == 0 && self.faults.clock == 0;
             self.garbage_grace = is_steady.then_some(GARBAGE_GRACE);
         }
         self
     }
 
-    /// The nodes of each region in the beginning.
+    /// Returns the initial node numbers of each region.
     pub fn first_nodes(&self) -> Vec<BTreeSet<u64>> {
         let of_region = |number| match self.comings {
             Some(comings) if number < comings.grown => [1].into(),
@@ -238,14 +243,14 @@ impl Mix {
         (0..self.regions).map(of_region).collect()
     }
 
-    /// All machines that nodes of regions may ever run on.
+    /// Returns a configuration that lists every machine, including spares.
     pub fn machines(&self) -> ClusterConfig {
         let spare = u64::from(self.comings.is_some());
         let of_region: BTreeSet<u64> = (1..=self.nodes + spare).collect();
         self.cluster(&vec![of_region; usize::try_from(self.regions).unwrap_or(0)])
     }
 
-    /// The cluster's configuration with these nodes in its regions, as a file would say it.
+    /// Generates and parses a configuration file with the given node numbers in each region.
     pub fn cluster(&self, nodes: &[BTreeSet<u64>]) -> ClusterConfig {
         let mut text = format!(
             "cluster = \"simulated\"\npartitions = {}\n\n[replication]\nlanes = {}\nbatch_changes = {}\nbatch_delay_ms = {}\nheartbeat_interval_ms = {}\nlog_retention_bytes = {}\n\n[health]\nquorum_lost_ms = {QUORUM_LOST_MS}\n\n[storage]\nscrub_interval_ms = {}\n",
@@ -276,14 +281,13 @@ impl Mix {
         let parsed = ClusterConfig::parse("simulated", &text);
         let mut cluster = parsed.expect("the generated configuration is valid");
         if let Some(grace) = self.garbage_grace {
-            // Less than a file may say.
+            // Set directly, because the value is below the minimum that the parser accepts.
             cluster.objects.garbage_grace = grace;
         }
         cluster
     }
 }
 
-/// What a region's node of a number is called.
 pub fn node_name(region: &str, number: u64) -> String {
     format!("{region}-{number}")
 }
@@ -291,7 +295,7 @@ pub fn node_name(region: &str, number: u64) -> String {
 impl Comings {
     fn draw(dice: &Dice, regions: u64) -> Option<Self> {
         if dice.percent(25) {
-            return None; // Nodes that stay are the rule.
+            return None; // Also cover fixed membership.
         }
         Some(Self {
             rate: dice.between(5, 20),
@@ -308,7 +312,7 @@ impl Faults {
 
     fn draw(dice: &Dice, later: &Dice, regions: u64) -> Self {
         if dice.percent(8) {
-            return Self::default(); // Some bugs need peace.
+            return Self::default(); // Some bugs only appear without faults.
         }
         let faults = Self {
             crash: dice.sometimes(50, 6),
@@ -324,7 +328,7 @@ impl Faults {
             pause: dice.sometimes(25, 2),
             slow: dice.sometimes(25, 2),
             split: 0,
-            // From dice of its own, so that seeds keep the mixes they had.
+            // Use a separate random stream so that existing seeds keep their parameters.
             breakdown: later.sometimes(25, 3),
             stray_row_percent: 0,
         };

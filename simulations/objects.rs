@@ -1,7 +1,9 @@
-//! Objects: some client writes versions of them, deletes, tags and uploads them in any region while faults go on. Which version must be the
-//! current one in the end says `checkers/final_state.rs`; here all regions must list the same, page by page.
+//! Object workload: a client writes, deletes, tags and uploads object versions in random regions
+//! under faults.
 //!
-//! There is no protocol for them yet: what a client asks travels beside the request, and its answer beside the response.
+//! This module checks that paginated listings are identical in all regions.
+//! `checkers/final_state.rs` checks which version is current at the end. Requests bypass the S3
+//! protocol: they and their results are carried in HTTP extensions.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -23,26 +25,27 @@ use crate::mix::Mix;
 use crate::run::{ANSWER_TIME, ask};
 use crate::world::{Called, Gateway, World, time};
 
-/// One write after about this.
+/// Approximate interval between writes.
 const PAUSE: Duration = Duration::from_millis(200);
-/// One keeps versions, the other does not.
+/// A versioned and an unversioned bucket.
 const BUCKETS: [&str; 2] = ["kept.objects", "plain-objects"];
-/// Versions that the client remembers.
+/// Maximum number of versions that the client tracks.
 const KNOWN_MAX: usize = 20;
-/// A run of a day would end with more versions than can be listed in short pages.
+/// Maximum number of writes. A day-long run would otherwise create too many versions to list in
+/// short pages.
 const WRITES_MAX: usize = 200;
-/// Entries of a page, where a listing is to have several.
+/// Page size that forces listings to span several pages.
 const SHORT_PAGE: usize = 4;
 
-/// What a client asks.
+/// HTTP extension that carries a request directly to the region.
 #[derive(Clone)]
 pub struct Asked(pub Arc<request::Request>);
 
-/// What it is told.
+/// HTTP extension that carries the region's result back to the client.
 #[derive(Clone)]
 pub struct Told(pub Arc<Result<Answer, RegionError>>);
 
-/// A version that somebody has written.
+/// An object version that the client has written.
 struct Known {
     bucket: usize,
     key: Key,
@@ -74,7 +77,7 @@ async fn call(
 }
 
 fn object(dice: &Dice, is_delete_marker: bool) -> Arc<ObjectVersion> {
-    // Few enough for some to be equal.
+    // Use a small range so that some values repeat.
     let value = format!("v{}", dice.below(50));
     Arc::new(ObjectVersion {
         is_delete_marker,
@@ -112,7 +115,7 @@ fn draw(dice: &Dice, bucket: usize, known: Option<&Known>) -> Operation {
     }
 }
 
-/// Changes objects, wherever it is taken.
+/// Sends random object writes to random regions until `until`.
 pub async fn write(gateway: Gateway, regions: Vec<RegionId>, dice: Dice, tick: Duration, until: Moment) {
     let mut known: Vec<Known> = Vec::new();
     for _ in 0..WRITES_MAX {
@@ -140,7 +143,7 @@ pub async fn write(gateway: Gateway, regions: Vec<RegionId>, dice: Dice, tick: D
         let write = WriteRequest::new(bucket(number), key.clone(), Precondition::None, operation);
         let action = Action::Write(Transaction::single(write));
         let region = *dice.pick(&regions);
-        // Whatever comes of it: the logs say what was done.
+        // Failures can be ignored, because the checkers read the applied writes from the logs.
         let told = call(&gateway, region, bucket(number), action, tick).await;
         let written = match told.as_ref().map(|Told(told)| &**told) {
             Some(Ok(Answer::Written(written))) => written.version(),
@@ -164,7 +167,7 @@ pub async fn write(gateway: Gateway, regions: Vec<RegionId>, dice: Dice, tick: D
     }
 }
 
-/// Lists everything everywhere.
+/// Checks that all regions return the same listings.
 pub fn check(mix: &Mix, world: &mut World) {
     let (regions, tick) = (world.regions(), mix.tick);
     let looked = ask(world, ANSWER_TIME * 4, move |gateway| async move {
@@ -177,7 +180,7 @@ pub fn check(mix: &Mix, world: &mut World) {
     }
 }
 
-/// Gives how many entries there are.
+/// Compares the listings of all regions and returns the total number of entries.
 async fn look(gateway: &Gateway, regions: &[RegionId], tick: Duration) -> Result<usize, String> {
     let mut entries = 0;
     for (number, name) in BUCKETS.iter().enumerate() {
@@ -212,7 +215,7 @@ async fn look(gateway: &Gateway, regions: &[RegionId], tick: Duration) -> Result
     Ok(entries)
 }
 
-/// All pages of a listing.
+/// Fetches all pages of a listing.
 async fn list(
     gateway: &Gateway,
     region: RegionId,

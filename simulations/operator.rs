@@ -1,5 +1,7 @@
-//! Somebody who moves the home of a namespace now and then, in the middle of load and of faults: asked of the home itself or
-//! of any other region, never forced. Some old homes crash between the two writes of their hand-over.
+//! A simulated operator that moves a namespace's home region under load and faults.
+//!
+//! Moves are sent to the home region or to any other region, and are never forced. Sometimes the
+//! old home region crashes between the two writes of the handover.
 
 use std::time::Duration;
 
@@ -14,20 +16,20 @@ use crate::workload::{HOMED, configure};
 use crate::world::site::Site;
 use crate::world::{Called, World};
 
-/// How often a move is considered.
+/// Interval between decisions on whether to move the home region.
 const INTERVAL: Duration = Duration::from_millis(100);
-/// Intervals in ten seconds: the unit of the rate.
+/// Number of intervals in ten seconds, the period in which rates are expressed.
 const INTERVALS: u64 = 100;
-/// Of a hundred that crash so many lose only some of their nodes, where they have several.
+/// Percentage of crashes in a multi-node home region that affect only some of its nodes.
 const SOME_NODES_PERCENT: u64 = 70;
-/// So long a hand-over is waited for that shall be broken by a crash.
+/// Maximum time to wait for a handover that is to be interrupted by a crash.
 const CRASH_TIMEOUT: Duration = Duration::from_secs(3);
-/// What crashed comes back after about this.
+/// Approximate downtime of a crashed node.
 const DOWN: Duration = Duration::from_secs(1);
-/// An operator waits no longer.
+/// Timeout for a move request.
 const TIMEOUT: Duration = Duration::from_secs(8);
 
-/// Moves homes.
+/// Moves the home region at random times.
 pub struct Operator {
     dice: Dice,
     rate: u64,
@@ -35,13 +37,12 @@ pub struct Operator {
     homed: Namespace,
     mode: Option<&'static str>,
     next: Moment,
-    /// The home that crashes when it hands over, and until when that is waited for.
+    /// The region to crash during its handover, and the deadline for that handover to start.
     doomed: Option<(RegionId, Moment)>,
     boots: Vec<(Moment, Site)>,
 }
 
 impl Operator {
-    /// As the mix says.
     pub fn new(mix: &Mix) -> Self {
         let moves = mix.workload.strong > 0 && mix.regions > 1;
         Self {
@@ -56,7 +57,7 @@ impl Operator {
         }
     }
 
-    /// Does what is due.
+    /// Performs the actions that are due.
     pub fn act(&mut self, world: &mut World) {
         let now = world.now();
         for (_, site) in self.boots.extract_if(.., |(at, _)| *at <= now) {
@@ -76,7 +77,7 @@ impl Operator {
         }
     }
 
-    /// A home crashes if it is in the middle of a hand-over.
+    /// Crashes nodes in `home` if a handover is in progress there. Returns whether any crashed.
     fn has_crashed(&mut self, world: &mut World, home: RegionId) -> bool {
         let mut sites = world.sites_of(home);
         sites.retain(|site| world.is_up(*site));
@@ -85,7 +86,7 @@ impl Operator {
         }
         world.recorder().reached("home crashed while it handed over");
         if sites.len() > 1 && self.dice.percent(SOME_NODES_PERCENT) {
-            // The others go on with it.
+            // The surviving nodes continue the handover.
             let first = self.dice.index(sites.len());
             sites.rotate_left(first);
             sites.truncate(self.dice.index(sites.len() - 1) + 1);
@@ -100,7 +101,7 @@ impl Operator {
     fn move_home(&mut self, world: &World) {
         let regions = world.regions();
         let mut asked = *self.dice.pick(&regions);
-        // Whoever is asked knows a home, of now or of before.
+        // The chosen region's view of the home region may be stale.
         let context = world
             .sites_of(asked)
             .into_iter()

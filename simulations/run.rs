@@ -1,5 +1,5 @@
-//! One run: a safety phase under faults, then a liveness phase in which everything heals and must converge, then the
-//! checkers.
+//! Executes one run: a safety phase under faults, a liveness phase in which the healed cluster must
+//! converge, and then the checkers.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -36,30 +36,31 @@ use crate::world::recorder::Events;
 use crate::world::site::{Site, sites_of};
 use crate::world::{Called, Gateway, World, time};
 
-/// Logs are cut once a second: what a peer may send without an acknowledgement can come in between.
+/// Allowance above the log retention limit. Logs are truncated once per second, and a peer can send
+/// a full unacknowledged window in between.
 const LOG_SLACK_BYTES: u64 = limits::UNACKED_BYTES_MAX as u64;
-/// What is asked of a region while nothing else happens is answered within so long.
+/// Timeout for a request to an otherwise idle region.
 pub const ANSWER_TIME: Duration = Duration::from_secs(30);
-/// Between the nodes of a region: a tick, since nothing is faster.
+/// Latency between nodes in the same region: one tick, the minimum possible.
 const NEAR_MS: u64 = 5;
-/// As many regions as there are can have come in between.
+/// Maximum attempts to configure a namespace. Each region can cause one conflict.
 const CONFIGURE_ATTEMPTS: usize = 5;
-/// Between two looks at what must stay bounded: sizes grow over seconds, and regions change their states as slowly.
+/// Interval between samples of bounded resources. Sizes and health states change over seconds.
 const SAMPLE_INTERVAL: Duration = Duration::from_millis(50);
-/// Between two looks at whether all is equal.
+/// Interval between convergence checks.
 const LOOK_INTERVAL: Duration = Duration::from_millis(250);
-/// Requests of clients that have given up must have ended too.
+/// Minimum length of the liveness phase, so that requests abandoned by their clients can finish.
 const CALM_TIME: Duration = Duration::from_secs(12);
 
-/// What came of a run.
+/// The result of a run.
 pub struct Report {
     pub seed: u64,
-    /// Of each region.
+    /// Nodes per region.
     pub nodes: u64,
     pub is_rollback: bool,
     pub violations: Vec<Violation>,
     pub situations: BTreeMap<&'static str, u64>,
-    /// The last events, and the hash of all; of none where they were dropped.
+    /// The most recent events, whereas `hash` covers all events. Empty if events were dropped.
     pub trace: Vec<String>,
     pub hash: blake3::Hash,
     pub operations: usize,
@@ -71,14 +72,14 @@ thread_local! {
     static PANICS: RefCell<Vec<String>> = const { RefCell::new(Vec::new()) };
 }
 
-/// Panics of tasks are caught by the runtime and by actors; a run must hear of them.
+/// Installs a hook that records task panics, which the runtime and actors would otherwise swallow.
 fn listen_for_panics() {
     static ONCE: Once = Once::new();
     ONCE.call_once(|| {
         let shown = std::panic::take_hook();
         std::panic::set_hook(Box::new(move |panic| {
             if !time::is_inside() {
-                shown(panic); // A bug of the simulation itself.
+                shown(panic); // A bug in the simulator itself.
             }
             let text = panic.to_string();
             if !text.contains(DELIBERATE) {
@@ -89,7 +90,7 @@ fn listen_for_panics() {
     PANICS.take();
 }
 
-/// Runs a mix, with a known bug switched on or none.
+/// Runs a simulation, optionally with a deliberate bug enabled.
 pub fn run(mix: &Mix, bug: Option<Mutation>, events: Events) -> Report {
     listen_for_panics();
     mutation::switch(bug);
@@ -168,7 +169,7 @@ fn run_workload(
     settled
 }
 
-/// The paths between the nodes of a mix.
+/// Generates the network paths between all machines.
 fn paths_of(mix: &Mix) -> Paths {
     let dice = Dice::new(mix.seed, "paths");
     let sites = sites_of(&mix.machines());
@@ -192,7 +193,7 @@ fn paths_of(mix: &Mix) -> Paths {
     paths
 }
 
-/// Lets the world go on until something holds, or for as long as an answer may take.
+/// Steps the simulation until the condition holds or `ANSWER_TIME` elapses.
 pub fn wait_until(world: &mut World, holds: impl Fn(&World) -> bool) {
     let deadline = world.now() + ANSWER_TIME;
     while !holds(world) && world.now() < deadline {
@@ -200,13 +201,14 @@ pub fn wait_until(world: &mut World, holds: impl Fn(&World) -> bool) {
     }
 }
 
-/// Waits until regions of several nodes are bootstrapped and every partition has a leader, and configures namespaces.
+/// Waits until multi-node regions are bootstrapped and every partition has a leader, then
+/// configures the namespaces.
 fn begin(mix: &Mix, world: &mut World) {
     wait_until(world, |world| check_leaders(world).is_ok());
     if let Err(detail) = check_leaders(world) {
         world.recorder().violated("start", detail);
     }
-    // Others answer for a region until it knows that there is nothing to get from them.
+    // A region forwards requests to its peers until it has confirmed that it needs no resync.
     wait_until(world, |world| {
         let holds_all = |context: &NodeContext| {
             let mut partitions = context.partitions.ids();
@@ -224,7 +226,7 @@ fn begin(mix: &Mix, world: &mut World) {
     let mode = mix.workload.home_writes.then_some(HOME_WRITES);
     configure_in(world, first, || configure(&homed, "lww", Some(first), mode));
     if mix.workload.home_writes {
-        // A region that has not heard of it yet would make such writes itself.
+        // A region that has not received the setting yet would execute these writes locally.
         wait_until(world, |world| {
             let writes_at_home = |site| {
                 let context = world.context(site)?;
@@ -236,7 +238,8 @@ fn begin(mix: &Mix, world: &mut World) {
     }
 }
 
-/// Configures in a region; again where that of another region came in between, as the answer says.
+/// Sends a configuration request to `region`, retrying if it conflicts with a change from another
+/// region.
 pub fn configure_in(world: &mut World, region: RegionId, request: impl Fn() -> Request<Body>) {
     for attempts_left in (0..CONFIGURE_ATTEMPTS).rev() {
         match call(world, region, request()) {
@@ -250,7 +253,7 @@ pub fn configure_in(world: &mut World, region: RegionId, request: impl Fn() -> R
     }
 }
 
-/// Whether exactly one node of each region of several leads each partition, as these know it.
+/// Checks that exactly one node claims leadership of each partition in every multi-node region.
 fn check_leaders(world: &World) -> Result<(), String> {
     let mut leaders: BTreeMap<(RegionId, PartitionId), Vec<Site>> = BTreeMap::new();
     for (site, context) in world.members_serving()? {
@@ -309,7 +312,7 @@ fn safety_phase(
     }
 }
 
-/// Heals everything and waits until all regions are equal.
+/// Heals all faults and waits for the regions to converge.
 fn liveness_phase(
     mix: &Mix,
     world: &mut World,
@@ -342,7 +345,8 @@ fn liveness_phase(
                     world.recorder().violated("health", detail);
                     return Settled::After(waited);
                 }
-                // A client may still repeat a write, which would be made between the last reads of two regions.
+                // Wait for the clients, or a retried write could land between the final reads of
+                // two regions.
                 None if waited > CALM_TIME && (is_late || history.have_all_ended()) => {
                     let waited_ms = waited.as_millis();
                     world
@@ -359,7 +363,7 @@ fn liveness_phase(
     }
 }
 
-/// The error is what is different between the nodes, or not at rest.
+/// Checks that all nodes are quiescent and have converged. The error describes the first problem.
 fn difference(world: &World) -> Result<(), String> {
     check_leaders(world)?;
     let mut first: BTreeMap<PartitionId, (Site, _)> = BTreeMap::new();
@@ -371,7 +375,7 @@ fn difference(world: &World) -> Result<(), String> {
                     "partition {partition} on {site} is not quiescent: {view:?}"
                 ));
             }
-            // What it does not hold is the business of others.
+            // Only compare nodes that hold a replica of the partition.
             if !context.groups.holds(partition) {
                 continue;
             }
@@ -387,11 +391,11 @@ fn difference(world: &World) -> Result<(), String> {
     Ok(())
 }
 
-/// Looks at what must stay bounded.
+/// Samples the resources that must stay bounded.
 fn sample(mix: &Mix, world: &World) {
     let (recorder, sites) = (world.recorder(), world.sites());
-    // What is on its way between the regions; held against what all pairs together may have unacknowledged. Where one node is
-    // left, bytes may still be on their way to one that has gone.
+    // Compare the bytes in flight with the combined unacknowledged window of all node pairs. Count
+    // at least one pair, because the last node may still have bytes in flight to a retired node.
     let pairs = (sites.len() * (sites.len() - 1)).max(1);
     let limit = pairs * (limits::UNACKED_BYTES_MAX + limits::FRAME_BYTES_MAX);
     let bytes = world.fabric().bytes_under_way();
@@ -429,7 +433,7 @@ fn sample(mix: &Mix, world: &World) {
     }
 }
 
-/// Lets the world go on until a task outside of the regions has an answer.
+/// Runs a client task and steps the simulation until it completes. Returns `None` on timeout.
 pub fn ask<T, F>(world: &mut World, timeout: Duration, question: impl FnOnce(Gateway) -> F) -> Option<T>
 where
     T: Send + 'static,
@@ -450,7 +454,7 @@ where
     }
 }
 
-/// Sends a request to a region while nothing else happens.
+/// Sends a request to a region and steps the simulation until the request completes.
 pub fn call(world: &mut World, region: RegionId, request: Request<Body>) -> Called {
     let delay = world.tick;
     let called = ask(world, ANSWER_TIME * 2, move |gateway| async move {

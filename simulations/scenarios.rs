@@ -1,6 +1,8 @@
-//! Named runs that every build goes through: what a drawn mix cannot hold, and the seeds of bugs that were found. A seed
-//! draws the same mix only as long as `mix.rs` draws in the same order, so what made a run interesting stands here in
-//! full where it can be said.
+//! Named scenarios that run on every build: cases that generated runs cannot cover, and regression
+//! seeds.
+//!
+//! A seed only yields the same parameters while `mix.rs` draws values in the same order, so
+//! scenarios set the relevant parameters explicitly where possible.
 
 use std::time::{Duration, Instant};
 
@@ -13,10 +15,10 @@ use crate::workload::Workload;
 /// A named run.
 struct Scenario {
     name: &'static str,
-    /// What it shows, or which bug it has found.
+    /// The behavior or regression that the scenario covers.
     about: &'static str,
     mix: fn() -> Mix,
-    /// Situations without which the run has shown nothing.
+    /// Situations that the run must reach for the result to be meaningful.
     must_reach: &'static [&'static str],
 }
 
@@ -202,7 +204,7 @@ const SCENARIOS: [Scenario; 26] = [
 
 const HOUR: Duration = Duration::from_secs(3600);
 
-/// Time passes in large steps, so that a day takes seconds.
+/// Returns parameters with a long tick, so that a simulated day takes seconds.
 fn long_mix(seed: u64, think: Duration) -> Mix {
     Mix {
         tick: Duration::from_millis(250),
@@ -217,7 +219,7 @@ fn long_mix(seed: u64, think: Duration) -> Mix {
         loss_permille: 0,
         duplicate_permille: 0,
         clock_error_ms: 10,
-        drift_ppm: 0, // Without time servers for a day clocks drift beyond any bound, which is another scenario.
+        drift_ppm: 0, // A day of uncorrected drift would exceed the skew limit.
         faults: Faults::default(),
         workload: Workload {
             clients: 6,
@@ -245,7 +247,7 @@ fn long_mix(seed: u64, think: Duration) -> Mix {
     }
 }
 
-/// With the log of groups as it is outside of simulations.
+/// Returns a fixed three-node run with the production Raft log retention.
 fn of_three_nodes(seed: u64) -> Mix {
     Mix {
         raft_entries_kept: limits::RAFT_ENTRIES_KEPT,
@@ -253,7 +255,7 @@ fn of_three_nodes(seed: u64) -> Mix {
     }
 }
 
-/// Three in each region, from the beginning to the end.
+/// Returns a run with three nodes per region and no membership changes.
 fn with_the_same_nodes(seed: u64) -> Mix {
     Mix {
         comings: None,
@@ -261,7 +263,8 @@ fn with_the_same_nodes(seed: u64) -> Mix {
     }
 }
 
-/// Of each partition, also where the seed draws one. Regions are not cut into halves, as no seed did when these were found.
+/// Returns a run with three nodes per region and three replicas per partition. Splits within a
+/// region are disabled, because the regression seeds predate that fault.
 fn of_three_copies(seed: u64) -> Mix {
     let mut mix = Mix {
         copies: COPIES,
@@ -299,7 +302,8 @@ pub fn longer_than_the_log(seed: u64) -> Mix {
     mix
 }
 
-/// Larger values fill the logs in less than a minute: nine nodes for an hour are more than a build may take.
+/// Uses larger values to fill the logs in under a minute. Simulating nine nodes for an hour would
+/// be too slow for every build.
 fn longer_than_the_log_of_three() -> Mix {
     let mut mix = Mix {
         nodes: 3,
@@ -319,7 +323,8 @@ fn longer_than_the_log_of_three() -> Mix {
     mix
 }
 
-/// Clients write all the time, so that regions hardly ever have the same changes.
+/// Returns a run that injects stray rows. Clients write continuously, so the regions rarely have
+/// equal version vectors.
 pub fn rows_that_nobody_has_written(seed: u64) -> Mix {
     let mut mix = Mix {
         regions: 3,
@@ -347,7 +352,7 @@ fn rows_that_nobody_has_written_in_one_region(seed: u64) -> Mix {
     mix
 }
 
-/// Runs all; true when each went as it should.
+/// Runs all scenarios and returns `true` if they all pass.
 pub fn run_all() -> bool {
     on_all_cores(SCENARIOS.iter(), goes_well) == SCENARIOS.len()
 }

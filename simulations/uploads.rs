@@ -1,7 +1,9 @@
-//! Uploads: over S3 clients write objects that are too large for a row, with contents that others have too, overwrite and delete them, and read them in
-//! any region, while faults go on and bytes go that nobody needs. In the end all regions must give each object byte for byte, and have no others.
+//! Upload workload: S3 clients write, overwrite, delete and read chunked objects under faults and
+//! garbage collection. Some contents are shared, to exercise deduplication. At the end, every
+//! region must return each object byte for byte and hold no unreferenced chunks.
 //!
-//! Each object has one writer, who always asks the same region and waits for its answer: its last write is what must be there.
+//! Each object has a single writer, which always uses the same region and waits for each response.
+//! The last write therefore determines the expected content.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -25,19 +27,20 @@ use crate::world::recorder::Recorder;
 use crate::world::{Called, Gateway, World, time};
 
 const BUCKET: &str = "uploads";
-/// One write of each client after about this.
+/// Approximate interval between one client's writes.
 const PAUSE: Duration = Duration::from_millis(200);
-/// Clients have given up before regions may count as settled.
+/// Request timeout, short enough to expire before the cluster can count as settled.
 const TIMEOUT: Duration = Duration::from_secs(8);
-/// Objects that a client has at a time.
+/// Maximum number of objects that a client works on at a time.
 const OBJECTS: usize = 3;
-/// Contents that all clients use: so many that some are needed again which nobody has needed for a while.
+/// Number of contents shared by all clients. Large enough that some are reused after being
+/// unreferenced for a while.
 const SHARED_CONTENTS: u64 = 8;
 const SHARED_PERCENT: u64 = 60;
 const DELETES_PERCENT: u64 = 25;
-/// How long a region may take in the end to get the bytes of an object.
+/// Time limit for a region to fetch an object's data during the final check.
 const PATIENCE: Duration = Duration::from_secs(20);
-/// How long writes may delay the removal of what nobody needs.
+/// Maximum time by which writes may delay garbage collection.
 const REMOVAL_TIME: Duration = Duration::from_secs(10);
 
 /// A quota with room for the objects of all clients. Their garbage exceeds its chunk budget within
@@ -45,32 +48,33 @@ const REMOVAL_TIME: Duration = Duration::from_secs(10);
 const QUOTA: &str = r#"{"quota_bytes": 150000}"#;
 const QUOTA_PERCENT: u64 = 50;
 
-/// What an object must be.
+/// The expected state of an object.
 #[derive(Debug, Clone)]
 struct Uploaded {
-    /// Who is asked to write it.
+    /// The region that receives all writes to the object.
     region: RegionId,
     path: String,
-    /// The number of its content; none where it was deleted.
+    /// The content number, or `None` if the object does not exist.
     content: Option<u64>,
-    /// Nobody knows what became of the last write. If it was made after its client had gone, its bytes may be gone, too.
+    /// Whether the outcome of the last write is unknown. If the write was applied after the client
+    /// disconnected, its chunks may have been collected.
     is_uncertain: bool,
 }
 
-/// The bytes of a content.
+/// Generates the content with the given number.
 fn content(number: u64) -> Bytes {
     let text = format!("{number:08}");
     text.repeat(OBJECT_INLINE_BYTES_MAX / text.len() + 1).into()
 }
 
-/// Which content these bytes are, if they are one, and whole.
+/// Returns the content number of `bytes`, or `None` unless they match a complete content.
 fn number_of(bytes: &[u8]) -> Option<u64> {
     let front = std::str::from_utf8(bytes.get(..8)?).ok()?;
     let number: u64 = front.parse().ok()?;
     (content(number) == bytes).then_some(number)
 }
 
-/// A request over S3.
+/// Builds an S3 request.
 fn request(method: Method, path: &str, body: Bytes) -> Request<Body> {
     let mut request = Request::builder().method(method).uri(path).extension(OverS3);
     request = request.header(header::HOST, "atoll");
@@ -80,12 +84,11 @@ fn request(method: Method, path: &str, body: Bytes) -> Request<Body> {
     request.body(Body::from(body)).expect("the path is valid")
 }
 
-/// Whether a region says that nobody has the bytes of an object.
+/// Returns whether an error body reports that the object's data is unavailable.
 fn is_without_bytes(answer: &[u8]) -> bool {
     String::from_utf8_lossy(answer).contains("the object data has not arrived")
 }
 
-/// A client.
 struct Uploader {
     number: u64,
     gateway: Gateway,
@@ -93,9 +96,10 @@ struct Uploader {
     tick: Duration,
     dice: Dice,
     recorder: Recorder,
-    /// Regions have one node each: whoever has taken an object has its bytes.
+    /// Whether each region has a single node, which must then have the data of every upload it
+    /// accepted.
     is_alone: bool,
-    /// How many objects and contents it has named.
+    /// Number of IDs allocated for objects and contents.
     names: u64,
 }
 
@@ -122,7 +126,7 @@ impl Uploader {
         uploads.0.lock().extend(objects);
     }
 
-    /// A number that no other client has.
+    /// Allocates an ID that is unique across clients.
     fn name(&mut self) -> u64 {
         self.names += 1;
         self.number * 100_000 + self.names
@@ -162,7 +166,8 @@ impl Uploader {
         }
     }
 
-    /// Reads what it has written, there or in another region, which may show an older version.
+    /// Reads an object back from the writing region or from another region, which may return an
+    /// older version.
     async fn read(&self, object: &Uploaded) {
         let region = match self.dice.percent(50) {
             true => object.region,
@@ -185,12 +190,12 @@ impl Uploader {
     }
 }
 
-/// The objects of a run, when their clients have ended.
+/// The expected objects of a run. Complete once the clients have finished.
 #[derive(Clone, Default)]
 pub struct Uploads(Arc<Mutex<Vec<Uploaded>>>);
 
 impl Uploads {
-    /// Clients begin to upload, and go on for as long as faults do.
+    /// Starts the uploading clients, which run until the end of the safety phase.
     pub fn begin(mix: &Mix, world: &mut World) -> Self {
         let uploads = Self::default();
         if mix.uploaders == 0 {
@@ -231,7 +236,7 @@ impl Uploads {
         uploads
     }
 
-    /// Reads everything everywhere, and looks whether anything else is left.
+    /// Reads every object in every region and checks for leftover chunks.
     pub fn check(&self, mix: &Mix, world: &mut World) {
         let objects = self.0.lock().clone();
         if objects.is_empty() {
@@ -253,7 +258,7 @@ impl Uploads {
     }
 }
 
-/// Gives the chunks that the objects are made of.
+/// Verifies every object in every region and returns the referenced chunks.
 async fn read_all(
     gateway: &Gateway,
     regions: &[RegionId],
@@ -270,7 +275,8 @@ async fn read_all(
     Ok(needed)
 }
 
-/// The content that an object has in the end; none where there is none.
+/// Polls an object until it has the expected state. Returns its content number, or `None` if it has
+/// no content.
 async fn read_last(
     gateway: &Gateway,
     region: RegionId,
@@ -309,9 +315,10 @@ async fn read_last(
     }
 }
 
-/// Waits until no region has a chunk that no object is made of.
+/// Waits until all unreferenced chunks have been collected.
 fn check_garbage(world: &mut World, needed: &BTreeSet<ChunkId>, grace: Duration) {
-    // It is seen a little later that a chunk has no owner, and again that its time is over.
+    // Allow for the collector's delay in detecting both the unreferenced chunk and the end of its
+    // grace period.
     let deadline = world.now() + grace * 3 / 2 + REMOVAL_TIME;
     loop {
         let left = world.sites().into_iter().find_map(|site| {

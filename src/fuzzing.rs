@@ -1,8 +1,9 @@
-//! Entry points for the fuzzer in `tests/fuzz`: the parsers of outside bytes that are private to their layers, and a node.
+//! Entry points for the fuzzer in `tests/fuzz`: private parsers of untrusted input, and an
+//! in-memory node.
 //!
-//! Tests of processes and sockets see only what is public, and these parsers are not: nothing outside their layer may
-//! call them. The fuzzer must, since the global allocator that counts what they take has to be that of its own binary.
-//! So they are listed here, hidden from the documentation, each as it is called in its layer. Nothing else may use this file.
+//! The fuzzer measures allocations with its own global allocator, so it must be a separate binary
+//! and can only call public items. This module wraps each private parser the way its layer calls
+//! it. It is hidden from the documentation, and no other code may use it.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -25,32 +26,29 @@ use crate::ports::entropy::SeededEntropy;
 use crate::storage::{self, Identity, TruncatedTail};
 use crate::transport;
 
-/// A text of a path or query, percent-decoded.
+/// Percent-decodes part of a path or query.
 #[must_use]
 pub fn percent_decoded(text: &str) -> Option<String> {
     path::decode(text).ok().map(std::borrow::Cow::into_owned)
 }
 
-/// The template of a raw path's route, and its raw names.
+/// Returns the route template that matches a raw path, and the raw path parameters.
 #[must_use]
 pub fn route(path: &str) -> Option<(&'static str, [&str; 3])> {
     endpoints::find(None, path).map(|found| (found.endpoint.path, found.names))
 }
 
-/// What a segment of a path means as each of the names that paths have.
+/// A path segment parsed as each kind of path parameter.
 #[derive(Debug)]
 pub struct Segment {
-    /// As a namespace.
     pub namespace: Option<Namespace>,
-    /// As a key.
     pub key: Option<Key>,
-    /// As a member or field.
+    /// The segment parsed as a set member or map field.
     pub sub_key: Option<SubKey>,
-    /// As a region.
     pub region: Option<RegionId>,
 }
 
-/// A raw segment of a path as every name that it can be.
+/// Parses a raw path segment as every kind of path parameter.
 #[must_use]
 pub fn segment(raw: &str) -> Segment {
     Segment {
@@ -61,7 +59,7 @@ pub fn segment(raw: &str) -> Segment {
     }
 }
 
-/// A page of a listing as a raw query asks for it: prefix, after, limit.
+/// Parses the query string of a listing into `(prefix, after, limit)`.
 #[must_use]
 pub fn listing_query(raw: &str) -> Option<(String, Option<String>, usize)> {
     let query = Query::parse(Some(raw), endpoints::KEYS).ok()?;
@@ -70,31 +68,32 @@ pub fn listing_query(raw: &str) -> Option<(String, Option<String>, usize)> {
     Some((prefix, page.after, page.limit))
 }
 
-/// The body of a request that sets and removes fields of a map.
+/// Parses the body of a request that sets and removes map fields.
 #[must_use]
 pub fn map_update(body: &Bytes) -> Option<Operation> {
     api::parse_update(body).ok()
 }
 
-/// The versions of an `Atoll-Context`.
+/// Parses an `Atoll-Context` header into versions.
 #[must_use]
 pub fn context_versions(text: &str) -> Option<Vec<Version>> {
     api::parse_context(text)
 }
 
-/// The `Atoll-Context` of versions.
+/// Formats versions as an `Atoll-Context` header.
 #[must_use]
 pub fn context_text(versions: &[Version]) -> String {
     api::text_of(versions.iter().copied())
 }
 
-/// The key at which a listing of the conflict ledger goes on after a cursor.
+/// Decodes a conflict log cursor into the key at which the listing resumes.
 #[must_use]
 pub fn ledger_start(cursor: &str) -> Option<Vec<u8>> {
     reading::start_after(cursor).ok()
 }
 
-/// The only node of a cluster, with its store in memory. On a runtime whose time stands still, the same requests get the same answers.
+/// Starts a single-node cluster with an in-memory store. Responses are deterministic on a runtime
+/// with paused time.
 pub async fn node() -> Assembly {
     const CLUSTER: &str = "
         cluster = 'test'
@@ -109,33 +108,33 @@ pub async fn node() -> Assembly {
     kit::start(&cluster, "us-east-1", ports, kit::surface()).await
 }
 
-/// The identity of a data folder.
+/// Decodes a data directory's identity.
 #[must_use]
 pub fn identity(bytes: &[u8]) -> Option<Identity> {
     storage::decode_identity(Path::new("folder"), bytes).ok()
 }
 
-/// The bytes of an identity.
+/// Encodes a data directory's identity.
 #[must_use]
 pub fn identity_bytes(identity: &Identity) -> Vec<u8> {
     storage::encode_identity(identity)
 }
 
-/// What reading the write-ahead logs of a database folder ahead of RocksDB finds.
+/// The result of inspecting a database's write-ahead logs before RocksDB opens them.
 #[derive(Debug)]
 pub struct LogReading {
-    /// The newest ends inside a record.
+    /// Set if the newest log ends in the middle of a record.
     pub truncated: Option<TruncatedTail>,
-    /// A place near the end of the newest where it is damaged.
+    /// File and offset of corruption near the end of the newest log.
     pub damaged_tail: Option<(PathBuf, u64)>,
-    /// The first place in any where it is damaged.
+    /// File and offset of the first corruption in any log.
     pub first_damage: Option<(PathBuf, u64)>,
 }
 
-/// Reads the logs in a database folder.
+/// Inspects the write-ahead logs in a database directory.
 ///
 /// # Errors
-/// When files cannot be read.
+/// Fails if the files cannot be read.
 pub fn read_logs(database: &Path) -> io::Result<LogReading> {
     use storage::wal_tail::{Damage, WalTail, find_damage, inspect};
     let place = |damage: Damage| (damage.file, damage.offset);
@@ -151,22 +150,23 @@ pub fn read_logs(database: &Path) -> io::Result<LogReading> {
     })
 }
 
-/// The checksum of a record in RocksDB's write-ahead log, over its type and payload: to make logs that are whole.
+/// Computes the checksum over the type and payload of a RocksDB write-ahead log record, for
+/// building valid logs.
 #[must_use]
 pub fn log_checksum(covered: &[u8]) -> u32 {
     storage::crc32c::masked_checksum(covered)
 }
 
-/// The mark of a torn log end in a data folder.
+/// Reads the torn log tail marker from a data directory.
 #[must_use]
 pub fn torn_tail_mark(folder: &Path) -> Option<TruncatedTail> {
     storage::torn_tail::marked(folder).ok().flatten()
 }
 
-/// A record that `atoll load` has read: key, value, content type.
+/// A record parsed by `atoll load`: key, value and content type.
 pub type LoadedRecord = (Key, Bytes, &'static str);
 
-/// The lines of an input of `atoll load`: each a record, or none where it is not one.
+/// Parses `atoll load` input into records, with `None` for each invalid line.
 #[must_use]
 pub fn load_lines(input: &[u8]) -> Vec<Option<LoadedRecord>> {
     let mut reader = LineReader::new(input);
@@ -181,13 +181,13 @@ pub fn load_lines(input: &[u8]) -> Vec<Option<LoadedRecord>> {
     records
 }
 
-/// The words of a peer as they are shown.
+/// Sanitizes text received from a peer for display.
 #[must_use]
 pub fn peer_words(bytes: &[u8]) -> String {
     transport::reasons::peer_words(bytes)
 }
 
-/// The moment in the words of a certificate error, readable.
+/// Rewrites a certificate validity error with a human-readable time.
 #[must_use]
 pub fn validity_words(words: &str) -> Option<String> {
     transport::reasons::validity_words(words)

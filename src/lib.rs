@@ -1,7 +1,7 @@
 //! Atoll: an active-active, multi-region store.
 //!
-//! The map of the layers. A folder uses only folders in rows below its own; those in one row do not use each other. `scripts/check`
-//! compares each import with this:
+//! The crate is layered. A module may import only from rows below its own, and modules in the same
+//! row do not import each other. `scripts/check` verifies every import against this table:
 //!
 //! ```text
 //! cli
@@ -20,9 +20,10 @@
 //! model
 //! ```
 //!
-//! [`model`] decides everything and does no I/O; [`wire`] fixes every byte that is persisted or sent;
-//! [`config`] parses `regions.toml` once into valid types. These three compile alone
-//! (`cargo check --no-default-features --lib`). All else sits behind the feature `node`.
+//! [`model`] contains the core logic and performs no I/O. [`wire`] defines all storage and network
+//! formats. [`config`] parses `regions.toml` once into validated types. These three compile on
+//! their own (`cargo check --no-default-features --lib`). Everything else requires the `node`
+//! feature.
 #![cfg_attr(
     test,
     allow(clippy::too_many_lines, reason = "a test reads best as one scenario")

@@ -1,6 +1,6 @@
-//! The binary `atoll`: calls [`atoll::cli`] and nothing else.
+//! The `atoll` binary, a thin wrapper around [`atoll::cli`].
 
-/// RocksDB uses it, too (the package's feature `override`).
+/// Also used by RocksDB, through the `override` feature of the `mimalloc` crate.
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 

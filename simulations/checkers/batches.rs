@@ -1,9 +1,11 @@
-//! (k) Batches are done whole. With logs: all changes of a batch are in one commit, one after the other in the order of its
-//! operations, and where its outcome is unknown all of what can be told by its values is there, or nothing of it.
+//! (k) Batch atomicity.
 //!
-//! From outside: registers that are only ever written next to each other, in batches, without conditions and deletes, show
-//! values of the same batch in the end, whichever has won: stamps of neighbours are neighbours. What listings show meanwhile
-//! clients look at themselves (`workload/batches.rs`).
+//! With logs: a batch's changes are contiguous within one commit, in operation order. If the
+//! outcome is unknown, either all of the writes identifiable by value are logged or none are.
+//!
+//! Without logs: two registers that are only written by adjacent unconditional puts in a batch must
+//! end up with values from the same batch, because adjacent operations get consecutive timestamps.
+//! Clients check listings during the run (`workload/batches.rs`).
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
@@ -22,16 +24,17 @@ pub(crate) fn check(study: &Study<'_>, report: &mut Report) {
     check_pairs(study.evidence, report);
 }
 
-/// An operation of a batch, and the change that shows it in the logs: its last one, or one that holds a value of it.
+/// A batch operation and its logged change: either its last change or one that holds a value it
+/// wrote.
 struct Part<'a> {
     operation: &'a Operation,
     change: Option<ChangeNumber>,
-    /// Whether it would be in the logs if it was done: what removes may find nothing to remove.
+    /// Whether the operation must appear in the logs if applied. A removal may be a no-op.
     is_telling: bool,
 }
 
 fn check_commits(study: &Study<'_>, report: &mut Report) {
-    // By record and value, which is written once: the first change that wrote it.
+    // Maps each record and unique value to the first change that wrote it.
     let journal = &study.journal;
     let mut written: HashMap<(&RecordId, &[u8]), ChangeNumber> = HashMap::new();
     for change in journal.changes() {
@@ -44,7 +47,7 @@ fn check_commits(study: &Study<'_>, report: &mut Report) {
     for (operation, effect, _) in study.operations() {
         let Some(batch) = operation.batch else { continue };
         if !operation.may_have_happened() {
-            continue; // What was refused and is there all the same is another checker's finding.
+            continue; // `phantom_writes` reports rejected writes that were applied.
         }
         let value = match &operation.action {
             Action::Put { value, .. } => Some(value.as_ref()),
@@ -104,7 +107,7 @@ fn check_batch(study: &Study<'_>, parts: &[Part<'_>], report: &mut Report) {
     }
 }
 
-// --- from outside
+// --- without logs
 
 /// Two registers that are only written together.
 type Pair<'a> = (&'a RecordId, &'a RecordId);
@@ -139,7 +142,7 @@ fn check_pairs(evidence: &Evidence, report: &mut Report) {
     }
 }
 
-/// Registers of which every write stands next to one of the other, in a batch, and nothing else touches them.
+/// Finds register pairs that are only ever written by adjacent unconditional puts in a batch.
 fn pairs(evidence: &Evidence) -> BTreeSet<Pair<'_>> {
     let mut counts: BTreeMap<&RecordId, usize> = BTreeMap::new();
     let mut together: BTreeMap<Pair<'_>, usize> = BTreeMap::new();
@@ -158,7 +161,7 @@ fn pairs(evidence: &Evidence) -> BTreeSet<Pair<'_>> {
         if !is_plain || operation.batch.is_none() {
             others.insert(&operation.record);
         }
-        // The operations of a batch stand next to each other in the history.
+        // A batch's operations are adjacent in the history.
         let next = evidence.operations.get(position + 1);
         if let Some(next) = next.filter(|next| operation.batch.is_some() && next.batch == operation.batch) {
             *together.entry((&operation.record, &next.record)).or_default() += 1;

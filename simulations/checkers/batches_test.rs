@@ -1,4 +1,4 @@
-//! What the checker of batches finds, from inside and from outside.
+//! Tests for the batch atomicity checker, with and without logs.
 
 use crate::evidence::{Action, Evidence};
 
@@ -16,7 +16,7 @@ fn parts(name: &str) -> [(&'static str, Action); 3] {
     ]
 }
 
-/// Batches of two regions against each other, one of which never heard what became of its own.
+/// Builds a history with concurrent batches in two regions, one with an unknown outcome.
 fn concurrent() -> Evidence {
     let mut cluster = Cluster::new(&["eu", "us"]);
     for name in ["a", "b"] {

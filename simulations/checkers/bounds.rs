@@ -1,10 +1,10 @@
-//! (i) What must stay bounded did: no size was ever over its limit.
+//! (i) Resource bounds: no gauge ever exceeds its limit.
 
 use super::report::Report;
 use super::study::Study;
 
 pub(crate) fn check(study: &Study<'_>, report: &mut Report) {
-    // `>`: the limit itself may be reached.
+    // The limit is inclusive.
     for gauge in study
         .evidence
         .gauges

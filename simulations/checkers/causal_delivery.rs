@@ -1,6 +1,9 @@
-//! (e) Causal delivery: in each region's log a commit follows everything that it depends on, the changes of one replica
-//! come in their order, each once and without gaps, every region logs what the origin has logged and not before it did,
-//! and the stamp of a commit is greater than those of all that its origin had logged.
+//! (e) Causal delivery. In every region's log:
+//!
+//! - A commit follows all of its dependencies.
+//! - Each replica's changes appear in order, without gaps or duplicates.
+//! - A replicated commit equals the original and is not logged before it.
+//! - A commit's timestamp exceeds every timestamp previously logged at its origin.
 
 use std::collections::{BTreeMap, HashMap};
 use std::fmt;
@@ -37,7 +40,7 @@ pub(crate) fn check(study: &Study<'_>, report: &mut Report) {
     }
 }
 
-/// The log of one partition in one region, as far as it was read.
+/// State accumulated while scanning one partition's log in one region.
 #[derive(Default)]
 struct Log {
     index: LogIndex,
@@ -56,7 +59,7 @@ impl Log {
         }
         self.check_order(logged, report);
         self.check_dependencies(logged, is_original, report);
-        // `<=`: stamps of an origin are greater than all that it has logged.
+        // A new timestamp must be strictly greater than all those logged at the origin.
         if is_original && commit.hlc <= self.last_hlc {
             report.add(format!(
                 "{name} has timestamp {}, but {} was already logged",
@@ -94,7 +97,8 @@ impl Log {
                 "{name} was logged before its dependency {dot:?}; the version vector was {vector:?}"
             ));
         }
-        // At its origin it depends on all that is there: less would make what it has seen concurrent with it.
+        // A commit must depend on everything logged at its origin. Otherwise, changes it observed
+        // would be treated as concurrent.
         let is_at_origin = is_original && logged.region == commit.origin.region;
         if is_at_origin && !deps.covers_all(&vector.without(&commit.origin)) {
             report.add(format!(

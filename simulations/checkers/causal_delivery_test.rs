@@ -1,4 +1,4 @@
-//! What the checker of causal delivery finds of logs that no planted bug makes.
+//! Tests for causal delivery violations that no mutation produces.
 
 use atoll::model::hlc::Hlc;
 use atoll::model::ids::LogIndex;

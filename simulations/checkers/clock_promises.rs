@@ -1,5 +1,6 @@
-//! (l) Clock promises hold: what a region commits in a partition after one of its nodes has promised a stamp there has greater
-//! stamps, whoever leads by then and whatever its clock shows. Sessions and staleness in other regions rest on it.
+//! (l) Closed timestamps: once a node closes a timestamp for a partition, all later commits by its
+//! region in that partition have greater timestamps, regardless of leader changes and clock skew.
+//! Session guarantees and staleness bounds in other regions depend on this.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -28,7 +29,7 @@ pub(crate) fn check(study: &Study<'_>, report: &mut Report) {
                 }
             }
         }
-        // `<=`: the promised stamp itself is not given again.
+        // The closed timestamp is inclusive.
         if let Some(promise) = highest.get(&(logged.region, logged.partition))
             && logged.commit.hlc <= promise.through
         {

@@ -1,4 +1,5 @@
-//! What the promise of a node of several binds: a planted bug breaks only those of regions of one node.
+//! Tests the scope of closed timestamps in multi-node regions. The mutation corpus only covers
+//! single-node regions for this checker.
 
 use std::collections::BTreeMap;
 

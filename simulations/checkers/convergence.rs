@@ -1,5 +1,6 @@
-//! (b) After everything was healed and left alone, the regions agreed in bounded time, and on everything: rows and listing
-//! index byte by byte, vectors, digests, and what reads show.
+//! (b) Convergence: once faults are healed and writes stop, all regions converge in bounded time.
+//! Rows and listing indexes must be byte-identical, and version vectors, digests and reads must
+//! match.
 
 use std::collections::BTreeMap;
 use std::fmt::Debug;
@@ -17,7 +18,7 @@ use super::study::Study;
 
 pub(crate) fn check(study: &Study<'_>, report: &mut Report) {
     match &study.evidence.settled {
-        // Nobody waited: the regions may well differ.
+        // The run did not wait for convergence, so regions may differ.
         Settled::NotAsked => return,
         Settled::Never { bound, detail } => report.add(format!(
             "the regions did not converge within {} s: {detail}",
@@ -47,7 +48,7 @@ pub(crate) fn check(study: &Study<'_>, report: &mut Report) {
     }
 }
 
-/// The vectors of partitions that have applied anything: of others a region may keep an empty one, or none.
+/// Returns the non-empty version vectors. An empty vector is equivalent to a missing one.
 fn vectors(last: &FinalRegion) -> BTreeMap<PartitionId, &VersionVector> {
     let vectors = last.vectors.iter().filter(|(_, vector)| !vector.is_empty());
     vectors.map(|(partition, vector)| (*partition, vector)).collect()

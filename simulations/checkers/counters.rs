@@ -1,9 +1,10 @@
-//! (c) Counters: in the end every region shows the sum of the additions that were acknowledged and that no reset had
-//! seen, each once. An addition whose outcome is unknown counts once or not at all.
+//! (c) Counters: the final value in every region is the sum of the acknowledged additions that no
+//! reset observed, each counted once. An addition with an unknown outcome counts at most once.
 //!
-//! With logs it is known which of those were made, and what each reset had seen, so that the sum is exact: what clients
-//! have asked for is summed up, not the totals that the store kept. Without, each addition counts for certain, for certain
-//! not, or may count, and the value must be one of the possible sums.
+//! The logs show which additions were applied and which each reset observed, so the expected sum is
+//! exact. It uses the amounts that clients requested rather than the stored totals. Without logs,
+//! each addition is classified as included, excluded or uncertain, and the value must be one of the
+//! possible sums.
 
 use std::collections::{BTreeSet, HashMap};
 
@@ -18,7 +19,7 @@ use super::report::{OperationName, RecordName, Report, change_name};
 use super::study::reference::Frontier;
 use super::study::{ChangeNumber, Effect, Study};
 
-/// So many possible sums are looked at one by one; beyond that only the lowest and the highest are.
+/// Maximum number of possible sums to enumerate. Beyond this, only the range is checked.
 const SUMS_MAX: usize = 4096;
 
 pub(crate) fn check(study: &Study<'_>, report: &mut Report) {
@@ -33,7 +34,8 @@ fn is_addition(study: &Study<'_>, change: ChangeNumber) -> bool {
     matches!(study.journal.change(change).delta, Delta::CounterTotals { .. })
 }
 
-/// What was asked for, by the change that was acknowledged. All other additions must each be one of unknown outcome.
+/// Maps each acknowledged addition to its requested amount. Reports any other logged addition that
+/// does not match a distinct request with an unknown outcome.
 fn acknowledged(study: &Study<'_>, report: &mut Report) -> HashMap<ChangeNumber, i64> {
     let journal = &study.journal;
     let mut unknown: HashMap<(&RecordId, RegionId, i128), Vec<Moment>> = HashMap::new();
@@ -56,7 +58,7 @@ fn acknowledged(study: &Study<'_>, report: &mut Report) -> HashMap<ChangeNumber,
         }
     }
     for moments in unknown.values_mut() {
-        // From the end, so that the earliest is taken first.
+        // Sort in descending order so that the earliest request is popped first.
         moments.sort_unstable_by(|one, other| other.cmp(one));
     }
     for change in journal.changes() {
@@ -111,7 +113,7 @@ fn check_sums(study: &Study<'_>, asked: &HashMap<ChangeNumber, i64>, report: &mu
     }
 }
 
-// --- from outside
+// --- without logs
 
 fn check_from_outside(evidence: &Evidence, report: &mut Report) {
     let is_settled = matches!(evidence.settled, Settled::After(_));
@@ -139,7 +141,7 @@ fn check_from_outside(evidence: &Evidence, report: &mut Report) {
                 }
             }
         }
-        // What a reset of unknown moment leaves to a read is too little to check.
+        // A reset applied at an unknown time leaves intermediate reads too unconstrained to check.
         if resets.iter().any(|reset| reset.may_have_happened()) {
             continue;
         }
@@ -158,14 +160,14 @@ fn check_from_outside(evidence: &Evidence, report: &mut Report) {
     }
 }
 
-/// Whether an addition counts.
+/// Whether an addition is included in a counter's value.
 enum Counts {
     Surely,
     Maybe,
     Not,
 }
 
-/// Additions that count, and those that may.
+/// The sum of the additions that are definitely included, and the amounts that may be.
 struct Sums {
     certain: i128,
     possible: Vec<i128>,
@@ -203,7 +205,8 @@ impl Sums {
         })
     }
 
-    /// What a read, or an addition that shows the value after it, can show of a counter that nobody resets.
+    /// Returns the values that a read or an addition could return for a counter that is never
+    /// reset.
     fn at(operations: &[&Operation], read: &Operation) -> Self {
         Self::new(operations, |add| {
             let is_known = add.answer().is_some() && add.region == read.region && is_before(add, read);
@@ -221,7 +224,8 @@ impl Sums {
         (self.certain + below, self.certain + above)
     }
 
-    /// Whether the value is one of the possible sums, as far as it can be told.
+    /// Returns whether `value` is a possible sum. Falls back to a range check if there are too many
+    /// sums.
     fn have(&self, value: i128) -> bool {
         let mut reached = BTreeSet::from([self.certain]);
         for delta in &self.possible {

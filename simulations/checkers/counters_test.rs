@@ -1,4 +1,4 @@
-//! What the checker of counters finds that no planted bug does, and what can be told from outside.
+//! Tests for counter violations that no mutation produces, and for checking without logs.
 
 use atoll::model::change::Delta;
 
@@ -12,7 +12,7 @@ const CHECKER: &str = "counters";
 
 #[test]
 fn totals_that_do_not_add_what_was_asked_are_found() {
-    // Two additions of one group that both started from the same total.
+    // Simulate two additions in one group commit that both start from the same total.
     let mut cluster = Cluster::new(&["eu"]);
     cluster.act(1, 0, "counter/a", add(3));
     let second = cluster.act(2, 0, "counter/a", add(4));
@@ -39,7 +39,7 @@ fn two_additions_acknowledged_with_one_change_are_found() {
     assert_found(&evidence, CHECKER, "which also acknowledged another addition");
 }
 
-/// Asserts what can be shown in the end, from outside.
+/// Asserts which final values the checker accepts and rejects without logs.
 fn assert_possible(script: impl Fn(&mut Cluster), possible: &[i64], impossible: &[i64]) {
     let mut cluster = Cluster::new(&["eu", "us"]);
     script(&mut cluster);
@@ -71,14 +71,14 @@ fn from_outside_the_end_is_one_of_the_possible_sums() {
         forget(cluster, 20);
     };
     assert_possible(unknown, &[3, 13, 23, 33], &[8, 43, 0]);
-    // What us has added may or may not be seen by the reset; what eu had is.
+    // The reset definitely observed the addition in `eu`, and possibly the one in `us`.
     let reset = |cluster: &mut Cluster| {
         known(cluster);
         cluster.act(1, 0, "counter/a", Action::Reset);
         cluster.act(1, 0, "counter/a", add(4));
     };
     assert_possible(reset, &[3, 4], &[7, 6, 0, -1]);
-    // Too many to try them all: the sum is still between the lowest and the highest.
+    // There are too many sums to enumerate, but the range is still checked.
     let many = |cluster: &mut Cluster| (0..20).for_each(|exponent| forget(cluster, 1 << exponent));
     assert_possible(many, &[1234], &[-1, 1 << 20]);
 }

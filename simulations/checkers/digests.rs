@@ -1,5 +1,5 @@
-//! (j) The digests that a region answers are those of a full scan of its rows, partition by partition, and the root is
-//! the one over them.
+//! (j) Digests: each partition digest that a region reports matches a full scan of its rows, and
+//! the root digest matches the partition digests.
 
 use atoll::model::digest::{DigestSum, combined_root};
 use atoll::wire::hex;
@@ -10,7 +10,7 @@ use super::study::Study;
 pub(crate) fn check(study: &Study<'_>, report: &mut Report) {
     for (region, last) in &study.evidence.finals {
         let (answered, scanned) = (&last.digests, &last.scanned_digests);
-        // Empty where nobody could look inside.
+        // Scanned digests are empty in black-box runs.
         if answered != scanned && !scanned.is_empty() {
             report.add(format!(
                 "{region} reports partition digests {answered:?}; a scan of its rows gives {scanned:?}"

@@ -1,11 +1,14 @@
-//! (a) No acknowledged write is lost. With logs: what was acknowledged is a change of the region that has answered,
-//! was durable there before the answer, says what was asked, reaches every region, and is in the end visible,
-//! superseded by a change that had seen it, or in the ledger with its bytes.
+//! (a) Durability: no acknowledged write is lost.
 //!
-//! In which ledgers: resolution is each region's own view, and which versions meet depends on the order in which they
-//! come. A version that a region had applied when a concurrent one beat it is in that region's ledger. One that nobody
-//! has superseded and that is not shown was beaten everywhere, so it is in all of them. One that a region got only
-//! together with what supersedes it need not be in its ledger.
+//! With logs, every acknowledged write must correspond to a change that originated in the
+//! responding region, was durable there before the response, matches the request and reaches every
+//! region. In the final state it must be visible, superseded by a change that observed it, or
+//! preserved with its value in the conflict log.
+//!
+//! Conflict logs can differ between regions, because each region resolves conflicts in its own
+//! arrival order. An applied version that loses to a concurrent one must be in that region's
+//! conflict log. A version that is neither superseded nor visible lost everywhere, so it must be in
+//! all conflict logs. A version that arrived together with its successor need not be recorded.
 
 use std::collections::{HashMap, HashSet};
 
@@ -47,7 +50,7 @@ pub(crate) fn check(study: &Study<'_>, report: &mut Report) {
     check_ledgers(study, report);
 }
 
-/// Whether the action makes a change whatever it finds.
+/// Returns whether the action produces a change regardless of the current state.
 fn always_changes(action: &Action) -> bool {
     match action {
         Action::Put { .. } => true,
@@ -75,7 +78,7 @@ fn check_change(journal: &Journal<'_>, operation: &Operation, change: ChangeNumb
         ));
     }
     match (operation.ended, journal.logged_at(operation.region, change)) {
-        // `<=`: at the same moment the disk was first.
+        // If the times are equal, the disk write came first.
         (Some(ended), Some(durable_at)) if durable_at <= ended => {}
         (Some(_), Some(durable_at)) => report.add(format!(
             "{name} was acknowledged before it was durable at {durable_at}"
@@ -86,7 +89,7 @@ fn check_change(journal: &Journal<'_>, operation: &Operation, change: ChangeNumb
     }
 }
 
-/// Whether the last change of a write, and those right before it, are what the client asked for.
+/// Returns whether the changes ending at `last` match the client's request.
 fn is_what_was_asked(journal: &Journal<'_>, action: &Action, last: ChangeNumber) -> bool {
     let delta = journal.change(last).delta;
     let part = |change: ChangeNumber| journal.row(journal.change(change).row).sub_key;
@@ -118,7 +121,8 @@ fn is_what_was_asked(journal: &Journal<'_>, action: &Action, last: ChangeNumber)
     }
 }
 
-/// Whether the changes of one commit up to `last` end with these additions, in their order, to the same record.
+/// Returns whether the changes ending at `last` match `additions` in order, all within one commit
+/// and record.
 fn ends_with<T>(
     journal: &Journal<'_>,
     last: ChangeNumber,
@@ -136,7 +140,7 @@ fn ends_with<T>(
         && changes.all(|(change, addition)| journal.record_of(change).id == record && is(change, addition))
 }
 
-/// Whether everybody has it in the end.
+/// Checks that the change reached every region.
 fn check_spread(study: &Study<'_>, operation: &Operation, change: ChangeNumber, report: &mut Report) {
     let facts = study.journal.change(change);
     for (region, last) in study.settled_regions() {
@@ -156,12 +160,13 @@ fn check_spread(study: &Study<'_>, operation: &Operation, change: ChangeNumber, 
     }
 }
 
-/// Where a loser is looked for: its record, field and version.
+/// Identifies a losing version by record, field and version.
 type LoserName<'a> = (&'a RecordId, Option<&'a str>, Version);
 
 fn check_ledgers(study: &Study<'_>, report: &mut Report) {
     let (journal, beaten) = (&study.journal, beaten_everywhere(&study.journal));
-    // Where rows came from another region, that one has decided who loses, and tells in its own ledger.
+    // For resynced partitions, the source region resolved the conflicts and recorded them in its
+    // own conflict log.
     let logged = study.evidence.logged.iter();
     let joined = logged.filter(|logged| logged.index == LogIndex(0));
     let joined: HashSet<(RegionId, PartitionId)> =
@@ -198,7 +203,8 @@ fn check_ledgers(study: &Study<'_>, report: &mut Report) {
     }
 }
 
-/// Changes that nobody has superseded and that are not shown, nor their equal.
+/// Returns the changes that are neither superseded nor visible, excluding those that lost to an
+/// identical value.
 fn beaten_everywhere(journal: &Journal<'_>) -> Vec<ChangeNumber> {
     let mut beaten = Vec::new();
     for row in journal.rows() {
@@ -217,13 +223,14 @@ fn beaten_everywhere(journal: &Journal<'_>) -> Vec<ChangeNumber> {
         }
         let frontier = Frontier::of(journal, row, takes_away);
         let state = final_state(journal, row);
-        // Of a register everything live is shown, siblings all of them; of a field the highest.
+        // A register exposes all live siblings, but a field exposes only its highest version.
         let shown_max = if journal.row(row).sub_key.is_some() {
             1
         } else {
             usize::MAX
         };
-        // What has lost to its equal is in no ledger, and the equal may have been replaced since.
+        // Losing to an identical value is not logged as a conflict, even if the winner is later
+        // replaced.
         let has_equal = |change: ChangeNumber| {
             changes.iter().any(|other| {
                 journal.are_concurrent(change, *other)
@@ -242,14 +249,14 @@ fn beaten_everywhere(journal: &Journal<'_>) -> Vec<ChangeNumber> {
     beaten
 }
 
-/// What the ledger must have of a change that has lost.
+/// Returns the value that the conflict log must hold for a losing change.
 fn bytes_of(journal: &Journal<'_>, change: ChangeNumber) -> Option<Bytes> {
     let bytes = content(journal, change).or_else(|| field_value(journal, change));
     let of_object = || Some(encode_lost_object(&object_value(journal, change)?).into());
     bytes.cloned().or_else(of_object)
 }
 
-/// Whether everything in a ledger was written by somebody.
+/// Checks that every conflict log entry corresponds to a logged write.
 fn check_made_up(journal: &Journal<'_>, region: RegionId, last: &FinalRegion, report: &mut Report) {
     for entry in &last.losers {
         let change = journal.change_of(&entry.record, entry.loser);

@@ -1,6 +1,8 @@
-//! The durability checker where nobody could look inside: an acknowledged write is shown in the end, or is in a ledger,
-//! or something that may have seen it is what is left of the record: a value that is shown, a delete, or a value in a
-//! ledger. (Whatever supersedes it is superseded in its turn by such a one, which then has seen it too.)
+//! Durability checker for runs without access to the logs.
+//!
+//! An acknowledged write must be visible in the final state, be in a conflict log, or possibly have
+//! been observed by a surviving write (a visible value, a delete or a value in a conflict log).
+//! Checking survivors is sufficient because causality is transitive.
 
 use std::collections::{BTreeSet, HashSet};
 
@@ -12,10 +14,10 @@ use super::outside::{by_record, may_add, may_have_seen, may_remove};
 use super::report::{OperationName, Report};
 use super::study::expectation::is_same_json;
 
-/// Values that some region has in its ledger.
+/// Values found in any region's conflict log.
 type Ledger<'a> = HashSet<(&'a RecordId, &'a [u8])>;
 
-/// All that is wrong.
+/// Reports acknowledged writes that were lost.
 pub(crate) fn check(evidence: &Evidence, report: &mut Report) {
     if !matches!(evidence.settled, Settled::After(_)) {
         return;
@@ -49,7 +51,7 @@ pub(crate) fn check(evidence: &Evidence, report: &mut Report) {
     }
 }
 
-/// One record in the end.
+/// A record's history and final state.
 struct Scene<'a> {
     record: &'a RecordId,
     operations: &'a [&'a Operation],
@@ -89,7 +91,7 @@ impl Scene<'_> {
         }
     }
 
-    /// Whether a value is shown, or in a ledger.
+    /// Returns whether a value is visible or in a conflict log.
     fn is_left(&self, field: Option<&str>, value: &[u8]) -> bool {
         let is_shown = match self.shown {
             Shown::Value(shown) => shown == value,
@@ -102,7 +104,7 @@ impl Scene<'_> {
         is_shown || self.ledger.contains(&(self.record, value))
     }
 
-    /// Whether something that may have seen the write is left of the register or field.
+    /// Returns whether a surviving write to the register or field may have observed `write`.
     fn is_superseded(&self, write: &Operation, field: Option<&str>) -> bool {
         let is_left = |other: &Operation| match (&other.action, field) {
             (Action::Delete { .. }, None) => true,
@@ -113,7 +115,8 @@ impl Scene<'_> {
             (_, Some(field)) => may_remove(other, field),
             _ => false,
         };
-        // The stamp of a write is greater than those of all that it has seen. A change of a map names only its last.
+        // A write's timestamp exceeds those of all writes it observed. Maps are excluded because a
+        // map update returns only the version of its last change.
         let version = |operation: &Operation| -> Option<Version> {
             field.is_none().then(|| operation.answer()?.version).flatten()
         };

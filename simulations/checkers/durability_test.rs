@@ -1,4 +1,4 @@
-//! What the durability checker finds that no planted bug does, and what can be told from outside.
+//! Tests for durability violations that no mutation produces, and for checking without logs.
 
 use atoll::wire::values::LedgerEntry;
 use bytes::Bytes;
@@ -12,7 +12,7 @@ use super::test_cluster::{
 
 const CHECKER: &str = "durability";
 
-/// Two concurrent writes of one register, the second of which wins.
+/// Builds a history with two concurrent writes to one register. The second write wins.
 fn conflict() -> Evidence {
     let mut cluster = Cluster::new(&["eu", "us"]);
     cluster.set_ahead(1, 100);
@@ -77,7 +77,8 @@ fn a_loser_that_a_later_write_had_seen_is_in_the_ledgers_of_those_who_compared()
     cluster.set_ahead(2, 100);
     cluster.act(1, 1, "register/a", put("loser"));
     cluster.act(2, 2, "register/a", put("winner"));
-    // ap gets the loser first and supersedes it; then comes the winner, which loses in its turn.
+    // `ap` receives "loser" first and supersedes it. "winner" arrives afterward and loses to the
+    // new write.
     cluster.deliver(1, 0, usize::MAX);
     cluster.set_ahead(0, 1000);
     cluster.act(3, 0, "register/a", put("later"));
@@ -91,7 +92,7 @@ fn a_loser_that_a_later_write_had_seen_is_in_the_ledgers_of_those_who_compared()
     assert_found(&evidence, CHECKER, "missing from the conflict log in us");
 }
 
-// --- from outside
+// --- without logs
 
 #[test]
 fn from_outside_a_write_that_is_gone_though_nothing_came_after_it_is_found() {
@@ -113,7 +114,7 @@ fn from_outside_a_write_that_is_gone_though_nothing_came_after_it_is_found() {
 #[test]
 fn from_outside_a_loser_must_be_in_a_ledger_if_the_winner_cannot_have_seen_it() {
     let mut evidence = from_outside(conflict());
-    // The winner was begun after the loser had ended: it may have seen it.
+    // The winning write started after the losing write finished, so it may have observed it.
     evidence.finals.values_mut().for_each(|last| last.losers.clear());
     assert_silent(&evidence, CHECKER);
     evidence.operations[0].started = moment(100);
@@ -147,7 +148,7 @@ fn from_outside_members_and_fields_that_nobody_can_have_removed_are_there() {
     assert_found(&evidence, CHECKER, "is missing m");
     show(&mut evidence, "map/a", &all_fields(&[]));
     assert_found(&evidence, CHECKER, "is missing f = 1");
-    // Somebody may have removed them after all.
+    // Removals with unknown outcomes explain the missing member and field.
     for (position, action) in [members(&[], &["m"]), fields(&[], &["f"])]
         .into_iter()
         .enumerate()

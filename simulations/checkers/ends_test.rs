@@ -1,4 +1,4 @@
-//! What the checkers of convergence, digests, bounds and health find: they look at the end, at sizes and at states.
+//! Tests for the convergence, digest, bounds and health checkers.
 
 use std::time::Duration;
 
@@ -19,7 +19,7 @@ fn healthy() -> Evidence {
     cluster.finish()
 }
 
-/// Asserts that each edit of a healthy run is found.
+/// Asserts that `checker` detects each edit to an otherwise valid run.
 fn assert_each_found(checker: &str, edits: &[(&str, Edit)]) {
     assert_silent(&healthy(), checker);
     for (part, edit) in edits {
@@ -77,7 +77,7 @@ fn digests_that_are_not_those_of_the_rows_are_found() {
         }),
     ];
     assert_each_found("digests", &edits);
-    // Nobody has scanned.
+    // Black-box runs have no scanned digests.
     let mut evidence = from_outside(healthy());
     last(&mut evidence, "eu").digests.clear();
     assert_silent(&evidence, "digests");

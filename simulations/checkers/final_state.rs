@@ -1,6 +1,6 @@
-//! (a, b) The end is what the logs say: in every region, rows, listing index and reads equal an interpretation of all
-//! logged changes that knows nothing of merging ([`super::study::reference`]). This is what tells that regions agree on
-//! the right thing, and not only with each other.
+//! (a, b) Final state: the rows, listing index and reads in every region match a reference model
+//! ([`super::study::reference`]) that evaluates all logged changes independently of the merge code.
+//! This catches regions converging on the same wrong state.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -40,23 +40,23 @@ pub(crate) fn check(study: &Study<'_>, report: &mut Report) {
     }
 }
 
-/// A row as far as it can be compared: what it holds, without how.
+/// A row's logical content, independent of its encoding.
 #[derive(Debug, PartialEq, Eq)]
 enum Holds<'a> {
     /// Versions of a register, highest first.
     Versions(Vec<(Dot, Version, Option<&'a Content>)>),
-    /// Adds of a member, and whatever else holds nothing but the names of changes.
+    /// Dots of a set member's adds, or of any other row type that is compared by dots alone.
     Adds(Vec<Dot>),
     /// Values of a field, highest first.
     Values(Vec<(Dot, Version, &'a Bytes)>),
-    /// Of a counter.
+    /// Value of a counter.
     Total(i128),
 }
 
-/// What must be there.
+/// The expected final state.
 struct Expected<'a> {
     journal: &'a Journal<'a>,
-    /// By row.
+    /// Indexed by row number.
     states: Vec<Shows>,
 }
 
@@ -153,7 +153,7 @@ impl<'a> Expected<'a> {
         }
     }
 
-    /// Whether there is a row. That of a counter stays once there was one.
+    /// Returns whether the row should exist in storage. Counter rows are never removed.
     fn is_stored(&self, number: RowNumber) -> bool {
         let record = self.journal.record(self.journal.row(number).record).id;
         record.record_type == RecordType::Counter || !self.states[number.0].live().is_empty()
@@ -163,7 +163,7 @@ impl<'a> Expected<'a> {
         let row = self.journal.row(number);
         RowId {
             record: self.journal.record(row.record).id.clone(),
-            // The text comes from a change whose sub-key was valid.
+            // The sub-key comes from a logged change, so it is valid.
             sub_key: row.sub_key.and_then(|text| SubKey::new(text).ok()),
         }
     }
@@ -199,7 +199,8 @@ impl<'a> Expected<'a> {
         }
     }
 
-    /// What a row of an object must show; none of tags, and where nothing is left.
+    /// Returns the expected summary of an object row, or `None` for tag rows and rows with no live
+    /// version.
     fn version(&self, number: RowNumber) -> Option<ObjectSummary> {
         let shown = self.journal.change(*self.states[number.0].live().first()?);
         let Delta::ObjectPut {
@@ -218,7 +219,7 @@ impl<'a> Expected<'a> {
         })
     }
 
-    /// What the listing index must hold; none if the record is not listed.
+    /// Returns the expected listing index entry, or `None` if the record should not be listed.
     fn summary(&self, number: RecordNumber) -> Option<Summary> {
         let journal = self.journal;
         let record = journal.record(number);
@@ -235,7 +236,7 @@ impl<'a> Expected<'a> {
                 else {
                     return None;
                 };
-                // Nothing expires in a simulation, so that nothing else is shown later.
+                // Assumes that no other version becomes visible later through expiry.
                 Some(Summary::Register(vec![ListedVersion {
                     size_bytes: content.payload.len() as u64,
                     content_type: content.content_type.clone(),
@@ -243,7 +244,7 @@ impl<'a> Expected<'a> {
                     expires_at: content.expires_at,
                 }]))
             }
-            // The newest of all; of equal stamps that of the region which comes first by name.
+            // The newest version wins. Ties go to the region whose name sorts first.
             RecordType::Object => {
                 let versions = record.rows.iter().filter_map(|row| self.version(*row));
                 let rank = |one: &ObjectSummary| (one.version.hlc, Reverse(one.version.region));

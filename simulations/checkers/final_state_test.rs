@@ -1,4 +1,4 @@
-//! What the checker of the final state finds, though all regions have it wrong in the same way, and no planted bug does.
+//! Tests for final state errors that are identical in all regions and that no mutation produces.
 
 use bytes::Bytes;
 

@@ -1,9 +1,9 @@
-//! (g) How new what a read shows must be, beyond its own region and session: at `global_quorum` it shows every write that
-//! was acknowledged at `global_quorum` before it began, in whatever region; and no read is older than its
-//! `Atoll-Staleness-Ms` says, against what any region had acknowledged.
+//! (g) Freshness across regions and sessions. A `global_quorum` read reflects every `global_quorum`
+//! write acknowledged in any region before the read started. No read is staler than its
+//! `Atoll-Staleness-Ms` header, measured against writes acknowledged in any region.
 //!
-//! A read is taken to be as late as it can be (its last fitting place), so that what is found is wrong for sure. Without
-//! logs nothing is said.
+//! To avoid false positives, each read is assigned its latest matching log position. This checker
+//! requires logs.
 
 use std::collections::HashMap;
 use std::time::Duration;
@@ -13,7 +13,7 @@ use crate::evidence::{Moment, Operation, Promise};
 use super::report::{OperationName, Report, change_name};
 use super::study::{ChangeNumber, Effect, RecordNumber, Study, Window};
 
-/// A write, when it was acknowledged, and what it did.
+/// A write, its acknowledgment time and its last change.
 type Written<'a> = (&'a Operation, Moment, ChangeNumber);
 
 pub(crate) fn check(study: &Study<'_>, report: &mut Report) {
@@ -41,7 +41,7 @@ fn check_read(
     report: &mut Report,
 ) {
     let journal = &study.journal;
-    // A read that fits nowhere is the finding of another checker.
+    // The linearizability checker reports reads that match no log position.
     let (Some(explained), Some(answer)) = (window.explained, read.answer()) else {
         return;
     };
@@ -52,7 +52,7 @@ fn check_read(
         let place = logs.and_then(|logs| logs.place(journal.change(change).commit));
         place.is_some_and(|place| place <= explained.last)
     };
-    // `<`: at the very moment at which the write was acknowledged, the read may have begun before.
+    // If the times are equal, the read may have started before the acknowledgment.
     let before = written.iter().filter(|(_, ended, _)| *ended < read.started);
     for (write, ended, change) in before.filter(|(.., change)| !is_shown(*change)) {
         if (read.promise, write.promise) == (Promise::Majority, Promise::Majority) {
@@ -63,7 +63,8 @@ fn check_read(
                 change_name(journal, *change)
             ));
         }
-        // Of its own region it says nothing, where a node may be behind the others.
+        // For node-local reads, the bound excludes same-region writes because the node may lag
+        // behind its peers.
         let is_bound = read.promise != Promise::Node || write.region != read.region;
         if is_bound && known_by.is_some_and(|known_by| ended.elapsed() < known_by) {
             report.add(format!(

@@ -1,6 +1,6 @@
-//! (k) The state of a region does not flap: it gets better only after it was calm for as long as its configuration says,
-//! and so changes only so often; and unhealthy regions recover before they are healthy. That every region is healthy in
-//! the end is part of settling.
+//! (k) Region health does not flap. It improves only after the configured stabilization period,
+//! which bounds the transition rate, and an unhealthy region always passes through the recovering
+//! state. The wait for convergence separately checks that every region ends up healthy.
 
 use std::time::Duration;
 
@@ -11,10 +11,11 @@ use crate::evidence::HealthHistory;
 use super::report::Report;
 use super::study::Study;
 
-/// States that a calm can bring: from one calm to the next a region becomes recovering or healthy, degraded, and unhealthy
-/// once each at most.
+/// Maximum transitions per stabilization period: one each to recovering, healthy, degraded and
+/// unhealthy.
 const CHANGES_PER_CALM: u128 = 4;
-/// A region that begins empty may hear, once, that it lacks something: it recovers, and comes back without a calm.
+/// Extra transitions allowed for a region that starts empty. It may discover once that it is
+/// missing data, enter recovery, and leave it without a stabilization period.
 const CHANGES_OF_JOINING: u128 = 2;
 
 pub(crate) fn check(study: &Study<'_>, report: &mut Report) {
@@ -27,7 +28,7 @@ fn check_history(history: &HealthHistory, report: &mut Report) {
     let (region, calm_ms) = (history.region, history.calm_ms);
     let calm = Duration::from_millis(calm_ms).as_micros().max(1);
     let bound = CHANGES_OF_JOINING + CHANGES_PER_CALM * (history.lasted.as_micros() / calm + 1);
-    // `>`: the bound itself may be reached.
+    // The bound is inclusive.
     if history.transitions.len() as u128 > bound {
         report.add(format!(
             "{region} changed state {} times within {:?}, more than {bound}: {:?}",
@@ -39,7 +40,8 @@ fn check_history(history: &HealthHistory, report: &mut Report) {
     for pair in history.transitions.windows(2) {
         let (entered, left) = (&pair[0], &pair[1]);
         let stayed_ms = left.at.millis_since(entered.at);
-        // The calm of a quarantine is counted from the last stamp that was refused, which may have been earlier.
+        // For a quarantine, the stabilization period starts at the last rejected timestamp, which
+        // may precede the transition.
         let mut reasons = entered.reasons.iter();
         let is_better = match (left.from, left.to) {
             (RegionState::Unhealthy, _) => true,

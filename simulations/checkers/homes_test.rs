@@ -1,5 +1,6 @@
-//! What is asked of homes: whoever answers has everything that homes before it have answered. Planted bugs show that less
-//! is found in the logs; this is about what is seen from outside, and about what may be.
+//! Tests the rule that a home region must reflect everything acknowledged by previous home regions.
+//! Mutations cover log-based detection, so these tests focus on checking without logs and on valid
+//! histories.
 
 use crate::evidence::{Action, Condition, Evidence, Outcome, Promise};
 
@@ -7,7 +8,7 @@ use super::test_cluster::{
     Cluster, assert_accepted, assert_found, assert_silent, from_outside, put, put_if, region,
 };
 
-/// What a script does, all of it at homes.
+/// Runs `script` and marks every operation as served by a home region.
 fn at_homes(script: impl Fn(&mut Cluster)) -> Evidence {
     let mut cluster = Cluster::new(&["eu", "us"]);
     script(&mut cluster);
@@ -36,7 +37,7 @@ fn a_new_home_shows_what_the_old_one_has_answered() {
     assert_accepted(moved(true));
     assert_found(&moved(false), "linearizability", "returned Absent");
     assert_found(&from_outside(moved(false)), "linearizability", "no linearization");
-    // Two regions that answer for themselves may differ.
+    // Region-local operations may observe different states in different regions.
     let apart = promising(moved(false), Promise::Region);
     assert_silent(&apart, "linearizability");
 }

@@ -1,11 +1,18 @@
-//! (h) Linearizability inside one region, with preconditions. With logs: the region's log is the order that is verified.
-//! Each write became durable between its beginning and its end and after all that was known to be visible when it began;
-//! each read shows a state of the log within its window ([`super::study::windows`]); each precondition holds right before
-//! its change, and one that was refused did not hold somewhere in the window; what writes show is the state right after
-//! them. This goes for all types of records. Of a counter's tag, a hash, it is known only which value was shown with it:
-//! a write on the condition of a tag needs that value right before it.
+//! (h) Linearizability within a region, including preconditions.
 //!
-//! Without: a search for some order of the operations on each register that one region alone writes
+//! With logs, verifies that the region's log is a valid linearization for all record types:
+//!
+//! - Each write became durable between its start and end, after everything known to be visible when
+//!   it started.
+//! - Each read returns a state within its window ([`super::study::windows`]).
+//! - An accepted precondition holds immediately before its change. A rejected one fails at some
+//!   point in the window.
+//! - A write's response reflects the state immediately after the write.
+//!
+//! A counter's entity tag is an opaque hash, so a write conditional on a tag is checked against the
+//! value that was returned with that tag.
+//!
+//! Without logs, searches for a linearization of each register that only one region writes
 //! ([`super::wing_gong`]).
 
 use atoll::model::record::RecordType;
@@ -40,7 +47,7 @@ pub(crate) fn check(study: &Study<'_>, report: &mut Report) {
                 .or_else(|| scene.check_removals(change)),
             Effect::Nothing => scene.check_demand_of_nothing().or_else(|| scene.check_nothing()),
             Effect::NotSaid => scene.check_refusal(),
-            // In no log: lost, which another checker says.
+            // The durability checker reports writes that are missing from all logs.
             Effect::Missing => None,
         };
         if let Some(wrong) = wrong {
@@ -49,7 +56,7 @@ pub(crate) fn check(study: &Study<'_>, report: &mut Report) {
     }
 }
 
-/// Whether a register with this tag fulfils the condition.
+/// Returns whether a register with this entity tag satisfies `condition`.
 pub(crate) fn holds(condition: &Condition, tag: Option<&str>) -> bool {
     match condition {
         Condition::None => true,
@@ -59,7 +66,8 @@ pub(crate) fn holds(condition: &Condition, tag: Option<&str>) -> bool {
     }
 }
 
-/// One operation and the log that it must fit into. The checks say what is wrong.
+/// Checks one operation against its region's log. Each check returns a description of the
+/// violation, if any.
 struct Scene<'a> {
     study: &'a Study<'a>,
     shown_tags: &'a ShownTags<'a>,
@@ -73,7 +81,7 @@ impl Scene<'_> {
         let answer = self.operation.answer()?;
         let is_explained = match (self.window, self.replay) {
             (Some(window), Some(_)) => window.explained.is_some(),
-            // Nobody has ever changed the record, or this region has logged nothing.
+            // The record was never written, or this region's log is empty.
             _ => Expectation::of_answer(&self.operation.action, answer).is_nothing(),
         };
         if is_explained {
@@ -97,11 +105,11 @@ impl Scene<'_> {
         let region = self.operation.region;
         let (place, window) = (journal.place(region, change)?, self.window?);
         let durable_at = journal.logged_at(region, change)?;
-        // `<`: it may be durable at the moment at which it was sent.
+        // A write may become durable at the same instant it is sent.
         if durable_at < self.operation.started {
             return Some(format!("was durable at {durable_at}, before it was sent"));
         }
-        // `<=`: what was visible before it began came before it.
+        // The write must come strictly after everything visible when it started.
         (place <= window.lower).then(|| {
             format!(
                 "is at log position {place}, but {} commits were known to be visible before it started",
@@ -126,12 +134,13 @@ impl Scene<'_> {
         Held::of(&self.study.journal, self.operation.record.record_type, shows)
     }
 
-    /// Whether the precondition holds of this; none if nobody can tell.
+    /// Evaluates the operation's precondition against `held`. Returns `None` if the result cannot
+    /// be determined.
     fn meets(&self, held: &Held) -> Option<bool> {
         held.meets(self.operation, self.shown_tags)
     }
 
-    /// The row that the precondition is about; none if nothing was ever logged for it.
+    /// Returns the row that the precondition targets, or `None` if it has no logged changes.
     fn demanded_row(&self, window: &Window) -> Option<RowNumber> {
         let journal = &self.study.journal;
         match self.operation.action.only_member() {
@@ -140,7 +149,7 @@ impl Scene<'_> {
         }
     }
 
-    /// What the answer to a write shows is the state right after it.
+    /// Checks that a write's response reflects the state immediately after the write.
     fn check_answer(&self, change: ChangeNumber) -> Option<String> {
         let answer = self.operation.answer()?;
         let after = self.replay?.after(&self.study.journal, change)?;
@@ -154,7 +163,7 @@ impl Scene<'_> {
         }
         let tag = answer.tag.as_deref().map(|tag| tag.trim_matches('"'))?;
         let expected = match self.operation.record.record_type {
-            // A hash: see `ShownTags`.
+            // Counter tags are opaque hashes, checked by `ShownTags`.
             RecordType::Counter => return None,
             RecordType::Set => match self.held(Some(after)) {
                 Held::Tagged(tag) => tag,
@@ -169,7 +178,7 @@ impl Scene<'_> {
         (tag != expected).then(|| format!("returned tag {tag:?}, but the written version has tag {expected}"))
     }
 
-    /// What was removed was not there any more when the additions of the same request were made.
+    /// Checks that a request's removals took effect before its additions.
     fn check_removals(&self, last: ChangeNumber) -> Option<String> {
         let (journal, window) = (&self.study.journal, self.window?);
         let place = journal.place(self.operation.region, last)?;
@@ -193,7 +202,7 @@ impl Scene<'_> {
         }
     }
 
-    /// What the row that a precondition would be about held within the time of the operation.
+    /// Returns every state of the precondition's target row during the operation's window.
     fn held_meanwhile(&self) -> Vec<Held> {
         let (Some(window), Some(replay)) = (self.window, self.replay) else {
             return vec![Held::Nothing];
@@ -206,8 +215,9 @@ impl Scene<'_> {
         std::iter::once(self.held(at_first)).chain(later).collect()
     }
 
-    /// Where there was nothing to change, nothing was there: a demand for something should have been refused. But a counter
-    /// that is there may have nothing to change either.
+    /// Checks the precondition of a no-op write. A no-op implies that the target was absent, so a
+    /// precondition requiring it to exist should have failed. Counters are the exception: a write
+    /// to an existing counter can also be a no-op.
     fn check_demand_of_nothing(&self) -> Option<String> {
         let is_counter = self.operation.record.record_type == RecordType::Counter;
         let held = if is_counter {
@@ -220,7 +230,7 @@ impl Scene<'_> {
             .then(|| "succeeded as a no-op, so its precondition did not hold".to_owned())
     }
 
-    /// Where there was nothing to change, what should have been deleted, reset or removed was not there at some time.
+    /// Checks that a write acknowledged as a no-op would have been one at some point in its window.
     fn check_nothing(&self) -> Option<String> {
         let total = |held: &Held| match held {
             Held::Nothing => Some(0),
@@ -261,14 +271,14 @@ impl Scene<'_> {
         ))
     }
 
-    /// A precondition that was refused did not hold at some time.
+    /// Checks that a rejected precondition was false at some point in the window.
     fn check_refusal(&self) -> Option<String> {
         let is_refused = matches!(self.operation.outcome, Outcome::Refused { status: 412, .. });
         if !is_refused {
             return None;
         }
-        // A group decides about one write after the other, so that any change of a commit may be the last one before the
-        // refusal.
+        // A group commit evaluates writes sequentially, so the rejection may follow any individual
+        // change in a commit.
         let held = self.held_meanwhile();
         let always_held = held.iter().all(|held| self.meets(held) == Some(true));
         always_held.then(|| "was rejected although its precondition held throughout".to_owned())
@@ -276,6 +286,6 @@ impl Scene<'_> {
 }
 
 fn is_within(place: usize, window: &Window) -> bool {
-    // What is at the lower end was there from the beginning.
+    // The commit at the lower bound was already visible when the operation started.
     window.lower < place && place <= window.upper
 }

@@ -1,4 +1,4 @@
-//! What the checker of linearizability finds by the logs and from outside, and what it must leave alone.
+//! Tests the linearizability checker on valid and invalid histories, with and without logs.
 
 use atoll::model::hlc::Hlc;
 
@@ -11,7 +11,7 @@ use super::test_cluster::{
 
 const CHECKER: &str = "linearizability";
 
-/// Writes to a register, with a read after each.
+/// Builds a history of register writes, each followed by a read.
 fn register() -> (Evidence, [usize; 6]) {
     let mut cluster = Cluster::new(&["eu"]);
     let ids = [
@@ -103,7 +103,7 @@ fn parts_and_totals_are_judged_by_the_log_too() {
     let evidence = cluster.finish();
     assert_silent(&evidence, CHECKER);
     for (id, shown) in [
-        // Half of a request is never shown.
+        // A partially applied request must never be visible.
         (all, all_members(&["m"])),
         (all, all_members(&["m", "n", "o"])),
         (one, Shown::Member(false)),
@@ -125,7 +125,7 @@ fn a_write_in_the_log_before_it_was_sent_or_before_what_it_follows_is_found() {
     let mut early = evidence.clone();
     entry(&mut early, second, "eu").at = moment(1);
     assert_found(&early, CHECKER, "before it was sent");
-    // The read has shown the write that comes later in the log.
+    // After the swap, the first read observes the write that comes later in the log.
     let mut swapped = evidence;
     let commit = swapped.logged[0].commit.clone();
     swapped.logged[0].commit = std::mem::replace(&mut swapped.logged[1].commit, commit);
@@ -140,7 +140,7 @@ fn a_write_whose_precondition_did_not_hold_is_found() {
         (first, Condition::Present, true),
         (first, unknown(), true),
         (second, Condition::Absent, true),
-        // From outside nobody knows what has that tag, but that it needs something to be there.
+        // Without logs, an unknown tag only implies that the register must exist.
         (second, unknown(), false),
     ] {
         let mut evidence = evidence.clone();
@@ -155,7 +155,7 @@ fn a_write_whose_precondition_did_not_hold_is_found() {
 #[test]
 fn a_precondition_that_was_refused_though_it_held_is_found() {
     let (evidence, [first, _, second, ..]) = register();
-    // Nothing is there after the end, and the first value before the second.
+    // The register is absent at 100 ms (after the delete) and holds the first value at 5 ms.
     for (id, at) in [(first, 100), (second, 5)] {
         let mut evidence = evidence.clone();
         let operation = &mut evidence.operations[id];
@@ -190,7 +190,7 @@ fn a_tag_that_a_read_has_shown_is_a_precondition_once() {
     let refusal = cluster.act(2, 0, "register/a", put_if("third", tag));
     let evidence = cluster.finish();
     assert_eq!(evidence.operations[refusal].outcome, refused(412));
-    // Had the first of the two been refused, the second would have had to be done.
+    // If the first conditional write was rejected, the second should have succeeded.
     let mut wrong = from_outside(evidence.clone());
     wrong.operations[done].outcome = refused(412);
     assert_found(&wrong, CHECKER, "no linearization");
@@ -226,10 +226,10 @@ fn remote_writes_come_at_any_moment_and_are_judged_by_their_place_in_the_log() {
         let mut wrong = evidence.clone();
         set_shown(&mut wrong, id, &shown);
         assert_found(&wrong, CHECKER, "matches no log position in its window");
-        // From outside nobody knows when it came.
+        // Without logs, the arrival time of the remote write is unknown.
         assert_silent(&from_outside(wrong), CHECKER);
     }
-    // It was durable, but nobody had yet been shown it: it may become visible a little later.
+    // A durable write that no client has observed yet may become visible slightly later.
     let mut late = evidence;
     *answer(&mut late, after) = answer(&mut late, before).clone();
     assert_silent(&late, CHECKER);

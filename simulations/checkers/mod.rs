@@ -1,30 +1,54 @@
-//! What must be true of every run: one file per checker, each a pure function of the evidence.
+//! Invariant checkers. Each checker has its own file and is a pure function of a run's evidence.
 //!
-//! | checker | proves | from what | does not see |
-//! |---|---|---|---|
-//! | `durability` (a) | every acknowledged write was durable in its region before the answer, says what was asked, reaches every region, and is in the end visible, superseded by what had seen it, or in the ledgers with its bytes | logs; else answers, final reads and ledgers | from outside: a write that something of unknown outcome may have superseded |
-//! | `phantom_writes` (a) | what was refused was not done, nothing was done twice, and nothing is logged or shown that nobody had begun to write | logs and reads | records of the system namespace, and those that expire |
-//! | `final_state` (a, b) | rows, listing index and reads in the end are what all logged changes come to by the definitions | logs | a region that has not settled |
-//! | `convergence` (b) | the regions settled in time, with the same rows, index, vectors, digests and reads | what is there in the end | a common mistake of all regions: see `final_state` |
-//! | `counters` (c) | counters are the sum of what was asked for and acknowledged and not reset, unknown outcomes at most once | logs; else bounds from outside, exact sums where few outcomes are unknown | from outside: what a concurrent reset had seen |
-//! | `batches` (k) | the changes of a batch are in one commit, one after the other, or nowhere; registers that are only written as pairs in batches end as pairs | logs; final reads | from outside: halves that were replaced later (clients list pairs meanwhile) |
-//! | `resurrection` (d) | what was removed or replaced by somebody who had seen it is neither stored nor shown again | logs and rows; else what surely was seen | from outside: removals of other regions |
-//! | `causal_delivery` (e) | each log is in causal order, without gaps and duplicates, holds what the origins have logged, after them, and stamps grow | logs | across partitions no order is promised |
-//! | `watermarks` (f) | advertised vectors were durable without gaps when they were sent | logs and what was sent | |
-//! | `clock_promises` (l) | what a region commits after a promise has greater stamps than it | logs and what was sent | |
-//! | `session_guarantees` (g) | read your writes, monotonic reads, monotonic writes, writes follow reads, in each session and partition | logs; else versions, and members and fields that nobody can have removed | what it cannot tell: which of several adds a member was shown for; deleted registers from outside |
-//! | `freshness` (g) | reads at `global_quorum` show what was acknowledged at `global_quorum` before; no read is older than its `Atoll-Staleness-Ms` | logs | what one read cannot show to be missing |
-//! | `linearizability` (h) | reads, writes, preconditions and refusals fit the order of their region's log within their time, at homes after what homes before have answered; for all types | logs; else a search over registers that one region alone writes | which of two states of a counter with the same value had a tag; from outside: registers that several regions write, preconditions of other types; searches that give up |
-//! | `bounds` (i) | nothing that must stay bounded was over its limit | gauges | what has no gauge |
-//! | `health` (k) | states get better only after their calm, and so change only so often | the changes that each monitor has made | |
-//! | `digests` (j) | answered digests are those of a full scan, and the root is theirs | what is there in the end | |
+//! - `durability` (a): every acknowledged write was durable in its region before the response,
+//!   matches the request and reaches every region. It ends up visible, causally superseded or
+//!   preserved in the conflict logs. Without logs, uses responses, final reads and conflict logs,
+//!   and misses writes that an operation with an unknown outcome may have superseded.
+//! - `phantom_writes` (a): no write is applied twice or after rejection, and nothing is logged or
+//!   read before it is requested. Uses logs and reads. Skips system and expiring records.
+//! - `final_state` (a, b): final rows, listing indexes and reads match the reference model.
+//!   Requires logs and converged regions.
+//! - `convergence` (b): regions reach identical rows, indexes, version vectors, digests and reads
+//!   in time. Errors common to all regions are left to `final_state`.
+//! - `counters` (c): a counter equals the sum of acknowledged additions that were not reset, with
+//!   unknown outcomes counted at most once. Without logs, checks bounds (exact sums if few outcomes
+//!   are unknown) and cannot determine which additions a concurrent reset observed.
+//! - `batches` (k): a batch's changes are contiguous in one commit or absent, and registers written
+//!   only in pairs end up matching. Without logs, misses partial batches that were later
+//!   overwritten, so clients also list pairs during the run.
+//! - `resurrection` (d): causally removed or replaced data is never stored or read again. Without
+//!   logs, uses only provable causality and misses removals in other regions.
+//! - `causal_delivery` (e): logs are causally ordered, have no gaps or duplicates, and match and
+//!   follow their origins. Timestamps increase. Requires logs. No order is guaranteed across
+//!   partitions.
+//! - `watermarks` (f): advertised version vectors were durable, without gaps, when sent. Requires
+//!   logs and sent messages.
+//! - `clock_promises` (l): later commits exceed their region's closed timestamp. Requires logs and
+//!   sent messages.
+//! - `session_guarantees` (g): read your writes, monotonic reads, monotonic writes and writes
+//!   follow reads, per session and partition. Cannot determine which of several adds made a member
+//!   visible. Without logs, checks versions and unremoved members and fields, and skips reads of
+//!   deleted registers.
+//! - `freshness` (g): `global_quorum` reads reflect earlier `global_quorum` writes, and no read is
+//!   staler than its `Atoll-Staleness-Ms`. Requires logs. Only detects staleness evident from a
+//!   single read.
+//! - `linearizability` (h): reads, writes, preconditions and rejections match the region's log
+//!   order and real time, including across home region changes. Cannot distinguish the tags of
+//!   counter states with equal values. Without logs, runs a bounded search that covers only
+//!   registers written by one region.
+//! - `bounds` (i): no gauge exceeds its limit. Resources without a gauge are not checked.
+//! - `health` (k): health improves only after the stabilization period, which bounds flapping. Uses
+//!   each monitor's recorded transitions.
+//! - `digests` (j): final partition digests match a full scan, and the root matches the partition
+//!   digests.
 //!
-//! `study` works out once what several of them need, by an interpretation of the logs of its own. `outside` holds what can
-//! be known without logs, `situations` counts how interesting a run was. All assume that values of registers and fields
-//! are written once, that a client does one operation at a time, and that a listing of members or fields is one page.
+//! `study` computes shared facts from an independent interpretation of the logs, `outside` infers
+//! causality without logs, and `situations` measures coverage. All checkers assume that register
+//! and field values are unique, that each client runs one operation at a time, and that member and
+//! field listings fit in one page.
 //!
-//! Sound first: a checker that cannot decide says nothing. Tests here are for what no bug of the mutation corpus shows, and
-//! for what is seen from outside.
+//! Checkers favor soundness: an undecidable case is not reported. The unit tests cover violations
+//! that the mutation corpus does not produce, and checking without logs.
 
 mod batches;
 mod bounds;
@@ -94,10 +118,10 @@ use crate::evidence::Violation;
 use report::Report;
 pub(crate) use study::Study;
 
-/// A checker adds what it finds.
+/// A checker, which appends violations to the report.
 type Check = fn(&Study<'_>, &mut Report);
 
-/// By the names of their files.
+/// All checkers, by name.
 const CHECKERS: [(&str, Check); 16] = [
     ("durability", durability::check),
     ("phantom_writes", phantom_writes::check),
@@ -117,7 +141,7 @@ const CHECKERS: [(&str, Check); 16] = [
     ("health", health::check),
 ];
 
-/// All that is wrong.
+/// Runs every checker and returns all violations.
 pub(crate) fn check_all(study: &Study<'_>) -> Vec<Violation> {
     let mut violations = Vec::new();
     for (name, check) in CHECKERS {

@@ -1,8 +1,8 @@
-//! What clients alone can know of what saw what, where nobody could look into the logs. Everything here is sound and no
-//! more: an order is claimed only where it follows from what clients did and were told.
+//! Infers causality from client histories when logs are unavailable. The inference is sound but
+//! incomplete: it only derives orderings implied by requests and responses.
 //!
-//! An operation that was acknowledged is visible in its region from then on. Whoever writes there later has seen it. A
-//! value is written once, so that a read that shows it shows that its region had applied the write.
+//! An acknowledged operation is visible in its region, so later writes there have observed it.
+//! Values are unique, so reading a value proves that the region applied the corresponding write.
 
 use std::collections::{BTreeMap, HashMap};
 
@@ -11,7 +11,7 @@ use atoll::model::record::RecordId;
 
 use crate::evidence::{Action, Evidence, Moment, Operation, Outcome, Shown};
 
-/// Operations by record.
+/// Groups operations by record.
 pub(crate) fn by_record(evidence: &Evidence) -> BTreeMap<&RecordId, Vec<&Operation>> {
     let mut records: BTreeMap<&RecordId, Vec<&Operation>> = BTreeMap::new();
     for operation in &evidence.operations {
@@ -20,33 +20,34 @@ pub(crate) fn by_record(evidence: &Evidence) -> BTreeMap<&RecordId, Vec<&Operati
     records
 }
 
-/// Whether one operation had ended for certain before another began. What nobody knows the end of may be done at any
-/// time after its beginning.
+/// Returns whether `earlier` definitely finished before `later` started. An operation with an
+/// unknown outcome may take effect at any time after it starts.
 pub(crate) fn is_before(earlier: &Operation, later: &Operation) -> bool {
     let has_ended = !matches!(earlier.outcome, Outcome::Unknown { .. });
     has_ended && earlier.ended.is_some_and(|ended| is_over(earlier, ended, later))
 }
 
-/// Whether `ended`, the end of `earlier`, came before the beginning of `later`.
+/// Returns whether `ended`, the end time of `earlier`, precedes the start of `later`.
 fn is_over(earlier: &Operation, ended: Moment, later: &Operation) -> bool {
-    // `<=` for one client, which does one thing at a time: what it does next begins at that moment at the earliest.
+    // A client runs operations sequentially, so they are ordered even if the times are equal.
     let is_same_client = earlier.client == later.client && earlier.id < later.id;
     ended < later.started || (is_same_client && ended <= later.started)
 }
 
-/// Whether the later write may have been made with knowledge of the earlier one.
+/// Returns whether `later` may have observed `earlier`.
 pub(crate) fn may_have_seen(later: &Operation, earlier: &Operation) -> bool {
     later.id != earlier.id && later.may_have_happened() && !is_before(later, earlier)
 }
 
-/// When values were first known to be visible in regions: by value and region, the operations that have shown it.
+/// The earliest operations that prove each value was visible in each region.
 #[derive(Debug, Default)]
 pub(crate) struct Sightings<'a> {
     seen: HashMap<(&'a [u8], RegionId), Vec<&'a Operation>>,
 }
 
 impl<'a> Sightings<'a> {
-    /// Of one record (its field, if it is a map: values are written once, so that fields need no telling apart).
+    /// Collects observations from the operations on one record. Values are unique, so map fields
+    /// need not be tracked separately.
     pub(crate) fn new(operations: &[&'a Operation]) -> Self {
         let mut sightings = Self::default();
         for operation in operations {
@@ -80,7 +81,8 @@ impl<'a> Sightings<'a> {
         sightings
     }
 
-    /// Whether a write has certainly seen the write of this value: its region had shown it before the write began.
+    /// Returns whether `value` was known to be visible in the write's region before the write
+    /// started.
     pub(crate) fn has_surely_seen(&self, write: &Operation, value: &[u8]) -> bool {
         let seen = self.seen.get(&(value, write.region));
         seen.is_some_and(|seen| seen.iter().any(|operation| is_before(operation, write)))
@@ -88,7 +90,8 @@ impl<'a> Sightings<'a> {
 
     fn note(&mut self, value: &'a [u8], operation: &'a Operation) {
         let seen = self.seen.entry((value, operation.region)).or_default();
-        // One that ended later tells nothing new, but for the client itself.
+        // Skip observations already implied by the same client or by an operation that finished no
+        // later.
         let is_known = |known: &&Operation| {
             known.client == operation.client
                 || known.ended.is_some_and(|known| Some(known) <= operation.ended)
@@ -99,11 +102,11 @@ impl<'a> Sightings<'a> {
     }
 }
 
-/// The members or fields that a write may have taken away.
+/// Returns whether the operation may have removed the given member or field.
 pub(crate) fn may_remove(operation: &Operation, part: &str) -> bool {
     match &operation.action {
         Action::ChangeMembers { add, remove, .. } => {
-            // What is both added and removed is there afterwards.
+            // A member that one request both adds and removes stays present.
             remove.iter().any(|member| member == part) && !add.iter().any(|member| member == part)
         }
         Action::ChangeFields { set, remove } => {
@@ -113,7 +116,7 @@ pub(crate) fn may_remove(operation: &Operation, part: &str) -> bool {
     }
 }
 
-/// Whether a write may have added a member or set a field.
+/// Returns whether the operation may have added the given member or set the given field.
 pub(crate) fn may_add(operation: &Operation, part: &str) -> bool {
     match &operation.action {
         Action::ChangeMembers { add, .. } => add.iter().any(|member| member == part),

@@ -1,7 +1,8 @@
-//! (a) Nothing is there that nobody has asked for: what was refused was not done, nothing was done twice, and every value
-//! that is logged or shown was written by an operation that may have happened and had begun by then.
+//! (a) No phantom writes. Rejected writes are not applied, no write is applied twice, and every
+//! value that is logged or read comes from an operation that had already started and may have
+//! succeeded.
 //!
-//! Additions to counters are looked at by the checker of counters, and so is each other type that has one of its own.
+//! Counter additions and other types with a dedicated checker are not covered here.
 
 use std::collections::{HashMap, HashSet};
 
@@ -21,7 +22,7 @@ pub(crate) fn check(study: &Study<'_>, report: &mut Report) {
     check_shown(study.evidence, report);
 }
 
-/// What was done: enough of a change to find who asked for it.
+/// The parts of a change needed to match it to a request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 enum Deed<'a> {
     Put(&'a [u8]),
@@ -48,13 +49,13 @@ impl<'a> Deed<'a> {
         })
     }
 
-    /// All that an operation asks for.
+    /// Returns all changes that the operation requests.
     fn of_operation(operation: &'a Operation) -> Vec<Self> {
         match &operation.action {
             Action::Put { value, .. } => vec![Self::Put(value)],
             Action::Delete { .. } => vec![Self::Delete],
             Action::Reset => vec![Self::Reset],
-            // Also what is added at the same time may be removed: that comes first.
+            // Removals are applied first, so a request may both remove and add the same member.
             Action::ChangeMembers { add, remove, .. } => {
                 let adds = add.iter().map(|member| Self::AddMember(member));
                 let removals = remove.iter().map(|member| Self::RemoveMember(member));
@@ -71,8 +72,8 @@ impl<'a> Deed<'a> {
     }
 }
 
-/// What is asked of a record in a region. Where a home answers, it can be in any: which one it was then, nobody knows of
-/// what was not answered.
+/// The record and region that a request targets. The region is `None` for records served by a home
+/// region, because a request with no response may have been applied by any home region.
 type Place<'a> = (&'a RecordId, Option<RegionId>);
 
 fn place<'a>(homed: &HashSet<&RecordId>, record: &'a RecordId, region: RegionId) -> Place<'a> {
@@ -85,7 +86,7 @@ fn check_logs(study: &Study<'_>, report: &mut Report) {
         .iter()
         .filter(|operation| operation.promise == Promise::Home);
     let homed: HashSet<&RecordId> = homed.map(|operation| &operation.record).collect();
-    // When something was asked for, earliest first.
+    // Start times of the requests for each change, earliest first.
     let mut asked: HashMap<(Place<'_>, Deed<'_>), Vec<Moment>> = HashMap::new();
     for operation in operations
         .iter()
@@ -103,7 +104,7 @@ fn check_logs(study: &Study<'_>, report: &mut Report) {
     // Changes are numbered in the order in which they were first logged.
     for change in journal.changes() {
         let record = journal.record_of(change).id;
-        // The store's own records are not written by the clients of the history, nor is what expires.
+        // System records and expiring records are not written by the recorded clients.
         if record.namespace.is_system() || record.namespace.as_str() == EXPIRING {
             continue;
         }
@@ -116,7 +117,7 @@ fn check_logs(study: &Study<'_>, report: &mut Report) {
         *count += 1;
         let at = journal.logged_at(region, change);
         let moments = asked.get(&name).map_or(&[][..], Vec::as_slice);
-        // `<=`: it may be durable at the moment at which it was sent.
+        // A write may become durable at the same instant it is sent.
         if moments.partition_point(|moment| at.is_none_or(|at| *moment <= at)) < *count {
             report.add(format!(
                 "{} is unrequested in {region} at that time, or a duplicate: {:?}",
@@ -155,7 +156,7 @@ fn check_shown(evidence: &Evidence, report: &mut Report) {
     }
 }
 
-/// What may have been written to one record, and by whom first.
+/// Values that may have been written to one record, each with the first operation that wrote it.
 #[derive(Default)]
 struct Written<'a> {
     values: HashMap<&'a [u8], &'a Operation>,
@@ -191,7 +192,7 @@ impl<'a> Written<'a> {
     }
 
     fn made_up(&self, shown: &Shown, read: Option<&Operation>) -> Vec<String> {
-        // A read shows nothing of what began after it had ended.
+        // A read cannot observe a write that started after the read finished.
         let is_in_time = |write: &&Operation| read.is_none_or(|read| !is_before(read, write));
         let is_written = |value: &[u8]| self.values.get(value).is_some_and(is_in_time);
         match shown {
@@ -223,7 +224,7 @@ impl<'a> Written<'a> {
 
     fn write_of(&self, field: &str, value: &str) -> Option<&'a Operation> {
         self.fields.get(&(field, value)).copied().or_else(|| {
-            // Whoever has recorded the answer may have written the same value in another way.
+            // The client that recorded the response may have reserialized the JSON value.
             let mut fields = self.fields.iter();
             fields
                 .find(|((name, text), _)| *name == field && is_same_json(value, text.as_bytes()))

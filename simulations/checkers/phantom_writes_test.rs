@@ -1,4 +1,4 @@
-//! What the checker of phantom writes finds, by the kind of what was written, and in what was shown.
+//! Tests phantom write detection in logs and reads, for each kind of write.
 
 use crate::evidence::{Action, Evidence, Outcome};
 
@@ -9,10 +9,10 @@ use super::test_cluster::{
 
 const CHECKER: &str = "phantom_writes";
 
-/// One operation of each kind that writes.
+/// Builds a history with one write of each kind.
 fn all_kinds() -> (Evidence, [usize; 7]) {
     let mut cluster = Cluster::new(&["eu", "us"]);
-    // What is not there cannot be taken away.
+    // Create the records that will be deleted and reset.
     cluster.act(1, 0, "register/b", put("value"));
     cluster.act(1, 0, "counter/a", add(1));
     let writes = [

@@ -1,7 +1,7 @@
-//! What preconditions look at, as far as it can be known from logs and answers, for the checker of linearizability.
+//! Evaluates preconditions from logs and responses for the linearizability checker.
 //!
-//! Registers and members have tags that say which changes they consist of. The tag of a counter is a hash of totals that
-//! nobody outside knows: of it is known only the value that was shown with it.
+//! Entity tags of registers and set members identify their changes. A counter's tag is a hash of
+//! internal totals, so only the value returned with it is known.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -15,18 +15,18 @@ use super::report::{OperationName, Report};
 use super::study::expectation::{entity_tag, member_tag};
 use super::study::{Journal, Shows};
 
-/// What a row held when a precondition looked at it.
+/// A row's state when a precondition was evaluated.
 pub(crate) enum Held {
-    /// It was not there, or showed nothing.
+    /// The row was absent or had no visible value.
     Nothing,
-    /// Something with this tag, without quotes.
+    /// A value with this unquoted entity tag.
     Tagged(String),
-    /// A counter with additions that were not reset, and this value.
+    /// The value of a counter with at least one addition that was not reset.
     Total(i128),
 }
 
 impl Held {
-    /// Of a row of a record of this type.
+    /// Derives the state from a replayed row of the given record type.
     pub(crate) fn of(journal: &Journal<'_>, record_type: RecordType, shows: Option<&Shows>) -> Self {
         let tag = match (record_type, shows) {
             (_, Some(Shows::Total(total))) => return Self::Total(*total),
@@ -37,7 +37,7 @@ impl Held {
         tag.map_or(Self::Nothing, Self::Tagged)
     }
 
-    /// Whether the condition of an operation on it holds; none if nobody can tell.
+    /// Evaluates the operation's precondition. Returns `None` if the result cannot be determined.
     pub(crate) fn meets(&self, operation: &Operation, shown: &ShownTags<'_>) -> Option<bool> {
         let condition = operation.action.condition();
         match (self, condition) {
@@ -45,7 +45,7 @@ impl Held {
             (Self::Tagged(tag), _) => Some(holds(condition, Some(tag))),
             (Self::Total(_), Condition::None | Condition::Present) => Some(true),
             (Self::Total(_), Condition::Absent) => Some(false),
-            // Another value has another tag. The same value may have another one too.
+            // Different values imply different tags, but equal values do not imply equal tags.
             (Self::Total(total), Condition::Tag(tag)) => {
                 let is_value = *total == i128::from(shown.total(&operation.record, tag)?);
                 (!is_value).then_some(false)
@@ -64,11 +64,12 @@ impl fmt::Display for Held {
     }
 }
 
-/// The values of counters by the tags that were shown with them.
+/// Maps each observed counter tag to the value returned with it.
 pub(crate) struct ShownTags<'a>(BTreeMap<(&'a RecordId, &'a str), i64>);
 
 impl<'a> ShownTags<'a> {
-    /// Of all answers. A tag that was shown with two values is wrong, wherever that was: it must change with what it names.
+    /// Collects tags from all responses. Reports any tag returned with two different values, even
+    /// in different regions.
     pub(crate) fn of(evidence: &'a Evidence, report: &mut Report) -> Self {
         let mut totals = BTreeMap::new();
         for operation in &evidence.operations {

@@ -1,4 +1,4 @@
-//! What the checker of linearizability finds of preconditions on members and counters, and what it must leave alone.
+//! Tests linearizability checking of preconditions on set members and counters.
 
 use crate::evidence::{Action, Condition, Shown};
 
@@ -19,7 +19,7 @@ fn of_two_creates_of_a_member_the_second_that_is_done_is_found() {
     let group = [
         cluster.start(1, 0, "set/a", create("m")),
         cluster.start(2, 0, "set/a", create("n")),
-        // Of a store without this bug only an add on no condition is done here.
+        // A correct store only applies this add if it is unconditional.
         cluster.start(3, 0, "set/a", members(&["m"], &[])),
     ];
     cluster.answer_all(&group);
@@ -105,7 +105,7 @@ fn a_compare_and_add_of_a_value_that_was_gone_is_found() {
         demand(&mut evidence, id, wrong);
         assert_found(&evidence, CHECKER, part);
     }
-    // A tag must change with the value, but nobody can say what tag it should have.
+    // The exact tag cannot be predicted, but it must change when the value does.
     let mut wrong = evidence.clone();
     let answer = answer(&mut wrong, done);
     assert_eq!(answer.shown, Shown::Total(7));

@@ -1,5 +1,5 @@
-//! Random histories of the model are accepted by all checkers, seen from inside and from outside; so the checkers raise no
-//! false alarm. And the time that they take.
+//! Runs all checkers on random valid histories, with and without logs, to test for false positives
+//! and excessive running time.
 
 use std::collections::BTreeMap;
 
@@ -14,7 +14,7 @@ use super::{Study, check_all, situations};
 const CLIENTS: u64 = 6;
 const REGIONS: usize = 3;
 
-/// Numbers to choose with, from one number.
+/// Derives a sequence of choices from one random number.
 struct Choices(u64);
 
 impl Choices {
@@ -29,7 +29,7 @@ impl Choices {
     }
 }
 
-/// What a client does now.
+/// A client's in-flight operation.
 #[derive(Debug, Clone, Copy)]
 struct UnderWay {
     id: usize,
@@ -99,7 +99,7 @@ impl Script {
         let condition = match choices.below(5) {
             0 => Condition::Absent,
             1 => Condition::Present,
-            // The tag that somebody saw last, of whatever has one.
+            // Use the most recently observed tag, from any record.
             2 => self.cluster.last_tag().map_or(Condition::Present, Condition::Tag),
             _ => Condition::None,
         };
@@ -154,7 +154,7 @@ impl Script {
         match (under_way.is_executed, fate) {
             (false, 0) => self.cluster.refuse(under_way.id),
             (false, 1) | (true, 0) => self.cluster.forget(under_way.id),
-            // Nobody knows, and it is done later.
+            // The client gives up, and the operation is applied afterward.
             (false, 2) => {
                 self.cluster.forget(under_way.id);
                 self.cluster.execute(&[under_way.id]);
@@ -179,7 +179,7 @@ fn history(steps: impl IntoIterator<Item = u64>) -> Evidence {
     script.cluster.finish()
 }
 
-/// Numbers without end, always the same ones of a seed.
+/// Returns an infinite, deterministic random sequence for `seed`.
 fn numbers(seed: u64) -> impl Iterator<Item = u64> {
     let entropy = SeededEntropy::new(seed);
     std::iter::repeat_with(move || entropy.next_u64())
@@ -208,7 +208,7 @@ fn random_histories_come_into_every_situation_that_they_can() {
         .filter(|(_, count)| *count == 0)
         .map(|(name, _)| name)
         .collect();
-    // A cluster of the tests never begins a new incarnation and has no homes.
+    // The test cluster does not model new incarnations or home regions.
     assert_eq!(
         never,
         [
@@ -230,6 +230,7 @@ fn a_long_history_is_checked_in_a_short_time() {
         "{operations} operations, {} log entries: {took:?}",
         evidence.logged.len()
     );
-    // It takes some 20 ms; a machine under load may take many times that, a quadratic checker takes longer.
+    // This normally takes about 20 ms. The limit allows for a loaded machine but still catches
+    // quadratic checkers.
     assert!(took.as_secs() < 5, "{took:?}");
 }

@@ -1,6 +1,7 @@
-//! Histories of registers that only one region writes, for [`super::wing_gong`]. Of all others the writes of other
-//! regions arrive at moments that nobody outside knows. So do siblings, so that a register that shows any, or is written
-//! with a context, is left out.
+//! Extracts histories of registers written by a single region for [`super::wing_gong`].
+//!
+//! Other registers are skipped because clients cannot observe when remote writes arrive. For the
+//! same reason, registers that return siblings or are written with a causal context are skipped.
 
 use std::collections::{BTreeSet, HashMap};
 
@@ -13,8 +14,8 @@ use super::outside::by_record;
 use super::report::{OperationName, RecordName, Report};
 use super::wing_gong::{Attempt, Demand, Step, Value, Verdict, search};
 
-/// Steps of the search after which it gives up on a register: a second at most, and a hundred times what a history
-/// without many unknown outcomes takes.
+/// Search budget per register. It takes at most a second and is about 100 times what a history with
+/// few unknown outcomes needs.
 const STEPS_MAX: usize = 50_000;
 
 pub(crate) fn check(evidence: &Evidence, report: &mut Report) {
@@ -38,7 +39,8 @@ pub(crate) fn check(evidence: &Evidence, report: &mut Report) {
     }
 }
 
-/// What the one region that writes a register did to it, in the order of the beginnings; none if it cannot be judged.
+/// Returns the register's only writing region and its operations, sorted by start time, or `None`
+/// if the register cannot be checked.
 fn of_one_region(mut operations: Vec<&Operation>) -> Option<(RegionId, Vec<&Operation>)> {
     let has_siblings = operations.iter().any(|operation| {
         let answer = operation.answer();
@@ -50,7 +52,7 @@ fn of_one_region(mut operations: Vec<&Operation>) -> Option<(RegionId, Vec<&Oper
         .filter(|operation| operation.action.is_write() && operation.may_have_happened());
     let regions: BTreeSet<RegionId> = writes.map(|write| write.region).collect();
     let region = *regions.first()?;
-    // What homes answer is one register, wherever the home is.
+    // Operations served by a home region form a single history, even if the home region moves.
     let is_homed = operations
         .iter()
         .all(|operation| operation.promise == Promise::Home);
@@ -62,7 +64,7 @@ fn of_one_region(mut operations: Vec<&Operation>) -> Option<(RegionId, Vec<&Oper
     Some((region, operations))
 }
 
-/// The operations that tell something, and what they do.
+/// Returns the operations that constrain the search, and their search representation.
 fn attempts(operations: Vec<&Operation>) -> (Vec<&Operation>, Vec<Attempt>) {
     let values = Values::of(&operations);
     let (mut telling, mut attempts) = (Vec::new(), Vec::new());
@@ -87,7 +89,7 @@ fn attempts(operations: Vec<&Operation>) -> (Vec<&Operation>, Vec<Attempt>) {
     (telling, attempts)
 }
 
-/// The values of one register, and what entity tags and stamps they were seen with.
+/// The values of one register, with their observed entity tags and timestamps.
 #[derive(Default)]
 struct Values<'a> {
     numbers: HashMap<&'a [u8], Value>,
@@ -120,7 +122,7 @@ impl<'a> Values<'a> {
         self.numbers.get(value).copied()
     }
 
-    /// What the operation does or finds; none if it tells nothing.
+    /// Converts an operation to a search step, or returns `None` if it imposes no constraint.
     fn step(&self, operation: &Operation) -> Option<Step> {
         let demand = self.demand(operation.action.condition());
         let write = |value| Step::Write {
@@ -133,7 +135,7 @@ impl<'a> Values<'a> {
                 Shown::Value(value) => Some(Step::Read(self.number(value))),
                 _ => None,
             },
-            // A tag of which nobody knows the value says nothing.
+            // A rejected tag imposes no constraint if its value is unknown.
             (Action::Put { .. } | Action::Delete { .. }, Outcome::Refused { status: 412, .. }) => {
                 demand.map(Step::Refusal)
             }
@@ -156,7 +158,7 @@ impl<'a> Values<'a> {
         }
     }
 
-    /// Stamps of one region only grow, in the order of its writes.
+    /// Returns the write's timestamp, if known. Timestamps within a region increase in write order.
     fn rank(&self, operation: &Operation) -> Option<u64> {
         match &operation.action {
             Action::Put { value, .. } => self.stamps.get(&self.number(value)?).copied(),

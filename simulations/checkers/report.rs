@@ -1,4 +1,5 @@
-//! Collecting what a checker finds, and naming what it is about so that people find it in a trace.
+//! Collects violations and formats records, operations and changes so that they can be found in a
+//! trace.
 
 use std::fmt;
 
@@ -8,10 +9,10 @@ use crate::evidence::{Operation, Outcome, Violation};
 
 use super::study::{ChangeNumber, Journal};
 
-/// Details of one checker that are kept: one bug can break thousands of operations, and nobody reads more.
+/// Maximum number of violations retained per checker. One bug can affect thousands of operations.
 const DETAILS_MAX: usize = 20;
 
-/// What one checker has found.
+/// Violations found by one checker.
 #[derive(Debug, Default)]
 pub(crate) struct Report {
     details: Vec<String>,
@@ -19,7 +20,7 @@ pub(crate) struct Report {
 }
 
 impl Report {
-    /// Something is wrong.
+    /// Records a violation.
     pub(crate) fn add(&mut self, detail: String) {
         if self.details.len() < DETAILS_MAX {
             self.details.push(detail);
@@ -28,7 +29,7 @@ impl Report {
         }
     }
 
-    /// All that a checker of this name has found.
+    /// Converts the report into violations attributed to `checker`.
     pub(crate) fn into_violations(mut self, checker: &'static str) -> Vec<Violation> {
         if self.further > 0 {
             let more = format!("and {} more violations", self.further);
@@ -39,7 +40,7 @@ impl Report {
     }
 }
 
-/// A record as `register shop/cart`.
+/// Displays a record in the form `register shop/cart`.
 #[derive(Debug)]
 pub(crate) struct RecordName<'a>(pub(crate) &'a RecordId);
 
@@ -54,7 +55,7 @@ impl fmt::Display for RecordName<'_> {
     }
 }
 
-/// An operation with all that is needed to find it.
+/// Displays an operation with enough detail to find it in a trace.
 #[derive(Debug)]
 pub(crate) struct OperationName<'a>(pub(crate) &'a Operation);
 
@@ -91,7 +92,7 @@ impl fmt::Display for OperationName<'_> {
     }
 }
 
-/// A change with its commit and version.
+/// Formats a change with its dot, version and record.
 pub(crate) fn change_name(journal: &Journal<'_>, change: ChangeNumber) -> String {
     let (facts, record) = (journal.change(change), journal.record_of(change));
     let part = journal.row(facts.row).sub_key;
@@ -103,7 +104,7 @@ pub(crate) fn change_name(journal: &Journal<'_>, change: ChangeNumber) -> String
     )
 }
 
-/// Bytes as text, as far as they are text.
+/// Decodes bytes as UTF-8, replacing invalid sequences.
 pub(crate) fn text(bytes: &[u8]) -> String {
     String::from_utf8_lossy(bytes).into_owned()
 }

@@ -1,5 +1,6 @@
-//! (d) Nothing that was deleted is back: no member, field, version or value that somebody who had seen it has removed or
-//! replaced is held or shown in the end, nor shown by a read of a region that knew of the removal when the read began.
+//! (d) No resurrection. Once a member, field, version or value is removed or replaced by a change
+//! that observed it, it must not appear in the final state or in any read that starts after the
+//! removal is visible in that region.
 
 use std::collections::HashMap;
 
@@ -24,7 +25,7 @@ pub(crate) fn check(study: &Study<'_>, report: &mut Report) {
         return resurrection_from_outside::check(study.evidence, report);
     }
     let journal = &study.journal;
-    // By row: what its removals and writes have seen.
+    // For each row, the changes observed by its removals and writes.
     let frontiers = journal.rows().map(|row| Frontier::of(journal, row, takes_away));
     let frontiers: Vec<Frontier> = frontiers.collect();
     let is_gone = |change: ChangeNumber| frontiers[journal.change(change).row.0].covers(journal, change);
@@ -41,14 +42,14 @@ pub(crate) fn check(study: &Study<'_>, report: &mut Report) {
         }
     }
     for (read, _, window) in study.operations() {
-        // A read that fits the log somewhere in its window shows nothing that is gone.
+        // A read that matches a log position in its window cannot contain resurrected data.
         if let Some(window) = window.filter(|window| !read.action.is_write() && window.explained.is_none()) {
             check_read(journal, read, window, report);
         }
     }
 }
 
-/// What is stored in the end, dot by dot.
+/// Checks every dot in the final stored rows.
 fn check_rows(study: &Study<'_>, is_gone: &dyn Fn(ChangeNumber) -> bool, report: &mut Report) {
     let journal = &study.journal;
     let mut by_dot: HashMap<(PartitionId, Dot), ChangeNumber> = HashMap::new();
@@ -74,11 +75,12 @@ fn check_rows(study: &Study<'_>, is_gone: &dyn Fn(ChangeNumber) -> bool, report:
 }
 
 fn dots(record_type: RecordType, value: &[u8]) -> Vec<Dot> {
-    // What does not decode is the finding of the checker that compares all rows.
+    // The `final_state` checker reports rows that fail to decode.
     decode_row(record_type, value).map_or_else(|_| Vec::new(), |row| row.dots())
 }
 
-/// What was shown though every change that could have brought it (of those that `is_here` picks) is gone.
+/// Returns the observed values whose source changes have all been removed. Only changes selected by
+/// `is_here` are considered.
 fn brought_back(
     journal: &Journal<'_>,
     record: &RecordId,
@@ -89,7 +91,7 @@ fn brought_back(
     let Some(number) = journal.record_number(record) else {
         return Vec::new();
     };
-    // Changes of a row that have written this; of a member, all its adds.
+    // Considers every change to the row that wrote the value. For a set member, that is every add.
     let all_gone = |row: RowNumber, wrote: &dyn Fn(ChangeNumber) -> bool| {
         let changes = journal.row(row).changes.iter().copied();
         let mut changes = changes
@@ -132,7 +134,8 @@ fn brought_back(
     back
 }
 
-/// A read that fits no place of its region's log shows nothing that was gone for certain when it began.
+/// Checks a read that matches no log position for values that were definitely removed before it
+/// started.
 fn check_read(journal: &Journal<'_>, read: &Operation, window: &Window, report: &mut Report) {
     let Some(answer) = read.answer() else { return };
     let shown = match (&read.action, &answer.shown) {

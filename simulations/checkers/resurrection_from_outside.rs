@@ -1,5 +1,6 @@
-//! The resurrection checker where nobody could look inside: what an acknowledged removal or write has certainly seen is
-//! not shown in the end, nor by a read of the same region that began after that removal had ended.
+//! Resurrection checker for runs without access to the logs. A value that an acknowledged removal
+//! or overwrite definitely observed must not appear in the final state or in a later read in the
+//! same region.
 
 use atoll::model::record::RecordType;
 
@@ -8,7 +9,7 @@ use crate::evidence::{Action, Evidence, Operation, Settled, Shown};
 use super::outside::{Sightings, by_record, is_before, may_add, may_remove};
 use super::report::{OperationName, RecordName, Report, text};
 
-/// All that is wrong.
+/// Reports resurrected values.
 pub(crate) fn check(evidence: &Evidence, report: &mut Report) {
     let is_settled = matches!(evidence.settled, Settled::After(_));
     for (record, operations) in by_record(evidence) {
@@ -44,7 +45,7 @@ pub(crate) fn check(evidence: &Evidence, report: &mut Report) {
     }
 }
 
-/// One record.
+/// The history of one record.
 struct Scene<'a> {
     sightings: Sightings<'a>,
     operations: &'a [&'a Operation],
@@ -52,7 +53,8 @@ struct Scene<'a> {
 }
 
 impl Scene<'_> {
-    /// What was shown and should not be, with the operation that took it away. Without a read: in the end.
+    /// Returns each resurrected value with the operation that removed it. Checks the final state if
+    /// `read` is `None`.
     fn brought_back(
         &self,
         shown: &Shown,
@@ -84,12 +86,13 @@ impl Scene<'_> {
         }
     }
 
-    /// The operation that has certainly taken a value away.
+    /// Describes an operation that definitely removed or replaced `value`.
     fn taken_by(&self, field: Option<&str>, value: &[u8], read: Option<&Operation>) -> Option<String> {
         let takes = |write: &&&Operation| {
             let replaces = match (&write.action, field) {
                 (Action::Delete { .. }, None) => true,
-                // With a context it replaces what that names, whatever its region has seen.
+                // A put with a causal context replaces only the versions in that context, so it is
+                // excluded.
                 (
                     Action::Put {
                         value: own,
@@ -113,7 +116,8 @@ impl Scene<'_> {
         Some(OperationName(by).to_string())
     }
 
-    /// An operation that has removed a member, if all that could have added it were removed for certain.
+    /// Describes an operation that removed `member`, provided that every possible add was
+    /// definitely removed.
     fn removed_by(&self, member: &str, read: Option<&Operation>) -> Option<String> {
         if !self.is_set {
             return None;
@@ -137,7 +141,8 @@ impl Scene<'_> {
     }
 }
 
-/// Whether a write was acknowledged, and for a read: in the same region, before it began.
+/// Returns whether `write` was acknowledged and, if `read` is given, preceded it in the same
+/// region.
 fn is_known_to(write: &Operation, read: Option<&Operation>) -> bool {
     write.answer().is_some() && read.is_none_or(|read| read.region == write.region && is_before(write, read))
 }

@@ -1,4 +1,4 @@
-//! What the resurrection checker finds in what was read, from inside and from outside, and what it excuses.
+//! Tests the resurrection checker on valid and invalid reads, with and without logs.
 
 use crate::evidence::{Action, Evidence, Shown};
 
@@ -9,15 +9,16 @@ use super::test_cluster::{
 
 const CHECKER: &str = "resurrection";
 
-/// Something of each type that is removed in another region than it was added in, and then read there; with what the reads
-/// would show if it was back.
+/// Builds a history in which a register, member and field are written in one region, then removed
+/// and read in another. Also returns each read's ID and the result that would indicate
+/// resurrection.
 fn removed() -> (Evidence, [(usize, Shown); 4]) {
     let mut cluster = Cluster::new(&["eu", "us"]);
     cluster.act(1, 0, "register/a", put("value"));
     cluster.act(1, 0, "set/a", members(&["m"], &[]));
     cluster.act(1, 0, "map/a", fields(&[("f", "1")], &[]));
     cluster.deliver(0, 1, usize::MAX);
-    // From outside this is what tells that us had the value.
+    // Without logs, these reads are the proof that `us` had the values.
     cluster.act(2, 1, "register/a", Action::Get);
     cluster.act(2, 1, "map/a", Action::Fields);
     cluster.act(2, 1, "register/a", delete());
@@ -47,15 +48,15 @@ fn a_read_after_the_removal_that_shows_it_is_found() {
             CHECKER,
             "had removed or replaced before the read started",
         );
-        // While the removal is under way it may still be shown.
+        // The value may still be visible while the removal is in flight.
         let mut meanwhile = evidence.clone();
         meanwhile.operations[id].started = meanwhile.operations[5].started;
         assert_silent(&meanwhile, CHECKER);
-        // That us had the member when it removed it is not to be seen from outside.
+        // Without logs, nothing proves that `us` had received the member, so move the add to `us`.
         let mut evidence = from_outside(evidence);
         evidence.operations[1].region = region("us");
         assert_found(&evidence, CHECKER, "which was removed by");
-        // In another region the removal may come later.
+        // The removal may reach other regions later.
         evidence.operations[id].region = region("eu");
         assert_silent(&evidence, CHECKER);
     }
@@ -76,7 +77,7 @@ fn siblings_that_were_replaced_are_not_shown_again() {
     assert_found(&evidence, CHECKER, "returned one for register siblings/a");
 }
 
-// --- from outside
+// --- without logs
 
 #[test]
 fn from_outside_what_is_back_in_the_end_is_found_if_the_remover_had_seen_it() {

@@ -1,11 +1,12 @@
-//! (g) The four session guarantees. Read your writes and monotonic reads: a read in a session takes place where everything
-//! is that the session has written or been shown of the partition. Monotonic writes and writes follow reads: a write in a
-//! session has seen all of that.
+//! (g) The four session guarantees. A read reflects everything its session has written or observed
+//! in the partition (read your writes, monotonic reads). A write causally follows the same changes
+//! (monotonic writes, writes follow reads).
 //!
-//! What a session was shown are the changes that made what it was shown: a register's versions, the values of fields; the
-//! adds of members and the changes of a counter only where it is clear which ones. Showing nothing proves nothing.
+//! A session observes the changes that produced its read results. Register versions and field
+//! values always count. Set adds and counter changes count only if they can be identified
+//! unambiguously. An empty result adds no constraint.
 //!
-//! Without logs: see [`super::sessions_from_outside`].
+//! Runs without logs are checked by `sessions_without_logs`.
 
 use std::collections::{BTreeMap, HashMap};
 
@@ -43,7 +44,7 @@ pub(crate) fn check(study: &Study<'_>, report: &mut Report) {
                 }
                 vec![change]
             }
-            // A read that fits nowhere is the finding of another checker.
+            // The linearizability checker reports reads that match no log position.
             (_, Some(explained)) => {
                 let is_missing = |known: &ChangeNumber| {
                     let place = journal.place(operation.region, *known);
@@ -65,17 +66,17 @@ pub(crate) fn check(study: &Study<'_>, report: &mut Report) {
     }
 }
 
-/// What a session knows.
+/// The changes that a session has written or observed.
 #[derive(Default)]
 struct Session<'a> {
-    /// The last change that was written or shown.
+    /// Latest such change for each partition and replica.
     known: HashMap<(PartitionId, ReplicaId), ChangeNumber>,
-    /// What operations have added that may not have ended when the next one begins.
+    /// Changes from operations that may still be in flight when the next operation starts.
     pending: Vec<(&'a Operation, Vec<ChangeNumber>)>,
 }
 
 impl Session<'_> {
-    /// Takes note of what the session's operations before this one have told.
+    /// Merges in the changes from pending operations that finished before `operation` started.
     fn catch_up(&mut self, journal: &Journal<'_>, operation: &Operation) {
         let has_ended = |(earlier, _): &mut (&Operation, _)| is_before(earlier, operation);
         for change in self
@@ -98,7 +99,7 @@ impl Session<'_> {
     }
 }
 
-/// The changes that made what a read has shown.
+/// Returns the changes that produced a read's result.
 fn shown_changes(study: &Study<'_>, operation: &Operation, window: &Window) -> Vec<ChangeNumber> {
     let journal = &study.journal;
     let (Some(answer), Some(explained)) = (operation.answer(), window.explained) else {
@@ -109,7 +110,7 @@ fn shown_changes(study: &Study<'_>, operation: &Operation, window: &Window) -> V
     };
     if let Shown::Total(_) = answer.shown {
         let steps = replay.steps_of(window.record).map(|(_, step)| step);
-        // `<=`: the first place at which the read fits has applied it.
+        // The commit at the read's first matching position is included.
         let steps = steps.take_while(|step| explained.is_one_state && step.place <= explained.first);
         return steps.map(|step| step.change).collect();
     }
@@ -125,7 +126,7 @@ fn shown_changes(study: &Study<'_>, operation: &Operation, window: &Window) -> V
                 let top = live.first().copied();
                 shown.extend(top.filter(|change| field_value(journal, *change).is_some()));
             }
-            // One of several adds would do to show the member.
+            // If several adds are live, any one of them could have made the member visible.
             _ if expectation.concerns(journal.row(*row)) && explained.is_one_state && live.len() == 1 => {
                 shown.extend(live);
             }

@@ -1,5 +1,6 @@
-//! What the checker of session guarantees finds, from inside and from outside. Sessions of these tests go from region to
-//! region with a client, as with a token, so that what is missing can be shown by leaving the waiting out.
+//! Tests for the session guarantee checker, with and without logs. Sessions follow their client
+//! between regions, as with a session token. Skipping the wait for replication produces a
+//! violation.
 
 use crate::evidence::{Action, Evidence, SessionId};
 
@@ -9,10 +10,10 @@ use super::test_cluster::{
 
 const CHECKER: &str = "session_guarantees";
 
-/// What a client does in a region.
+/// A client, a region index and an action.
 type Step = (u16, usize, Action);
 
-/// Runs steps on one record, the last of them with or without the waiting for what its session knows.
+/// Runs `steps` on one record. If `waits` is set, replication completes before the last step.
 fn run(name: &str, steps: &[Step], waits: bool) -> Evidence {
     let mut cluster = Cluster::new(&["eu", "us"]);
     cluster.set_ahead(0, 100);
@@ -31,11 +32,11 @@ fn run(name: &str, steps: &[Step], waits: bool) -> Evidence {
     evidence
 }
 
-/// Asserts that steps keep the guarantees with the waiting and break them without.
+/// Asserts that `steps` satisfy the guarantees only when they wait for replication.
 fn assert_needs_waiting(name: &str, steps: &[Step], part: &str) {
     assert_silent(&run(name, steps, true), CHECKER);
     assert_found(&run(name, steps, false), CHECKER, part);
-    // Of what a counter shows nobody outside can tell what is missing.
+    // Without logs, a counter's value does not reveal which additions are missing.
     if name != "counter/a" {
         assert_silent(&from_outside(run(name, steps, true)), CHECKER);
         let found = from_outside(run(name, steps, false));
@@ -109,7 +110,8 @@ fn from_outside_a_removal_or_delete_excuses_what_is_not_shown() {
         ];
         let steps = [(1, 0, write), (2, 1, removal), (1, 1, read)];
         assert_silent(&from_outside(run(name, &steps, false)), CHECKER);
-        // One that was over before the write was begun excuses nothing; of registers no order is looked at.
+        // A removal that finished before the write started cannot explain the absence. The order of
+        // register deletes is not checked.
         if name != "register/a" {
             let evidence = from_outside(run(name, &early, false));
             assert_found(&evidence, CHECKER, "its session observed");

@@ -1,9 +1,9 @@
-//! The session guarantees where nobody could look inside.
+//! Session guarantee checker for runs without access to the logs.
 //!
-//! Of a register that nobody deletes the highest version that a region shows only rises. So no read of a session shows a
-//! lower one than the session has written or been shown, or none at all. Every write has a higher version than all that
-//! its session has written or been shown of the record, also where there are deletes. Of sets and maps: what a session has
-//! added, set or been shown is there unless somebody may have removed it.
+//! If a register is never deleted, its highest version in a region only increases, so a read must
+//! return at least the version that its session has written or observed. A write must always have a
+//! higher version than that, even with deletes. Members and fields that a session has written or
+//! observed must remain visible unless an operation may have removed them.
 
 use std::collections::{BTreeMap, HashMap};
 
@@ -14,7 +14,7 @@ use crate::evidence::{Action, Evidence, Operation, SessionId, Shown};
 use super::outside::{by_record, is_before, may_remove};
 use super::report::{OperationName, Report};
 
-/// All that is wrong.
+/// Reports session guarantee violations.
 pub(crate) fn check(evidence: &Evidence, report: &mut Report) {
     let records = by_record(evidence);
     let mut sessions: BTreeMap<(SessionId, &RecordId), Vec<&Operation>> = BTreeMap::new();
@@ -33,7 +33,8 @@ fn check_versions(session: &[&Operation], all: &[&Operation], report: &mut Repor
     let is_deleted = all
         .iter()
         .any(|other| matches!(other.action, Action::Delete { .. }) && other.may_have_happened());
-    // The highest version, and who told it, of what has ended; and what may not have.
+    // `known` holds the highest version from a completed operation. `pending` holds versions from
+    // operations that may still be in flight.
     let mut known: Option<(Version, &Operation)> = None;
     let mut pending: Vec<(Version, &Operation)> = Vec::new();
     for operation in session {
@@ -55,7 +56,7 @@ fn check_versions(session: &[&Operation], all: &[&Operation], report: &mut Repor
             !is_over
         });
         let wrong = match (known, answer.version) {
-            // `<=`: a write is newer than all that its session knows.
+            // A write must be strictly newer than every version its session observed.
             (Some((known, _)), Some(version)) if operation.action.is_write() => version <= known,
             _ if operation.action.is_write() || is_deleted => false,
             (Some((known, _)), Some(version)) => version < known,
@@ -117,7 +118,7 @@ fn check_parts(session: &[&Operation], all: &[&Operation], report: &mut Report) 
     }
 }
 
-/// Of the known parts, those that a read says are not there.
+/// Returns the known members or fields that a read reports as absent.
 fn not_shown<'a>(
     operation: &'a Operation,
     shown: &Shown,

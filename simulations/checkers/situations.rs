@@ -1,5 +1,6 @@
-//! How often a run came into situations that are worth being in ("sometimes" checks): a fault or a conflict that is never
-//! met proves nothing. Counts only; nothing here is wrong or right.
+//! Coverage counters ("sometimes" assertions) for notable situations. A passing run proves nothing
+//! about a fault or conflict that never occurred. This module only counts and reports no
+//! violations.
 
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 
@@ -13,7 +14,7 @@ use super::study::expectation::content;
 use super::study::journal::{CommitFacts, LogEntry};
 use super::study::{CommitNumber, Effect, Journal, Study, Window};
 
-/// All of them: what never occurs is counted too, with 0.
+/// All situation names, so that unreached situations are reported with a count of zero.
 const NAMES: [&str; 27] = [
     "write of unknown outcome was done",
     "write of unknown outcome was not done",
@@ -44,10 +45,11 @@ const NAMES: [&str; 27] = [
     "strong operation answered by a new home",
 ];
 
-/// How many earlier changes of its row each change is held against: enough to meet every kind of conflict.
+/// Number of preceding changes in the row that each change is compared with. This is enough to find
+/// every kind of conflict.
 const NEIGHBOURS_MAX: usize = 16;
 
-/// How often each was met.
+/// Counts the occurrences of each situation.
 pub(crate) fn count(study: &Study<'_>) -> BTreeMap<&'static str, u64> {
     let mut counts = Counts(NAMES.into_iter().map(|name| (name, 0)).collect());
     count_outcomes(study, &mut counts);
@@ -88,7 +90,8 @@ fn count_outcomes(study: &Study<'_>, counts: &mut Counts) {
             Outcome::Refused { status: 412, .. } if is_conditional => {
                 counts.add("precondition refused", 1);
                 counts.note("precondition on a member or counter refused", is_other);
-                // The register changed while the write was under way: another moment, another answer.
+                // The record changed while the write was in flight, so the outcome depended on
+                // timing.
                 counts.note("preconditions raced", has_changed(study, window));
             }
             Outcome::Refused { .. } if operation.action.is_write() => {
@@ -128,7 +131,7 @@ fn has_changed(study: &Study<'_>, window: Option<&Window>) -> bool {
     })
 }
 
-/// Concurrent changes of one row. Each change is held against those that it met in the region that made it or got it.
+/// Counts conflicts by comparing each change with the preceding changes to its row.
 fn count_conflicts(journal: &Journal<'_>, counts: &mut Counts) {
     for row in journal.rows() {
         let changes = &journal.row(row).changes;
@@ -207,8 +210,9 @@ fn is_other_order(journal: &Journal<'_>, before: CommitNumber, after: CommitNumb
     })
 }
 
-/// Whether the first of two remote commits is of another replica than the second, was needed by it, and came only after
-/// the second had been made: had that come first, it would have had to wait.
+/// Returns whether the second of two remote commits depends on the first, which is from a different
+/// replica and arrived after the second was created. Had the second arrived first, it would have
+/// been held back.
 fn is_late_dependency(journal: &Journal<'_>, region: RegionId, pair: &[LogEntry]) -> bool {
     let (cause, dependent) = (journal.commit(pair[0].commit), journal.commit(pair[1].commit));
     let (cause_of, dependent_of) = (cause.commit.origin, dependent.commit.origin);

@@ -1,5 +1,5 @@
-//! That situations are counted when they occur, and only then. That a random history comes into all of them is shown in
-//! `random_test`.
+//! Tests that situations are counted exactly when they occur. `random_test` checks that random
+//! histories reach them.
 
 use crate::evidence::{Action, Condition};
 
@@ -7,12 +7,12 @@ use super::Study;
 use super::situations::count;
 use super::test_cluster::{Cluster, add, delete, fields, members, put, put_if};
 
-/// The situations that a script comes into, with their counts.
+/// Runs `script` and returns the situations it reached, with their counts.
 fn counts(script: impl Fn(&mut Cluster)) -> Vec<(&'static str, u64)> {
     let mut cluster = Cluster::new(&["ap", "eu", "us"]);
     script(&mut cluster);
     let mut counts = count(&Study::new(&cluster.finish()));
-    // This one comes with every conflict, and with other things.
+    // Ignore reordering, which accompanies every conflict and many other situations.
     counts.retain(|name, count| *count > 0 && *name != "commits logged in another order than elsewhere");
     counts.into_iter().collect()
 }

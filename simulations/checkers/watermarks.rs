@@ -1,5 +1,5 @@
-//! (f) Watermarks never pass a gap: whatever vector a region told a peer, all of it was durable in its log when it said
-//! so, without gaps.
+//! (f) Watermarks never skip a gap: every change covered by an advertised version vector was
+//! durable in the region's log when the vector was sent.
 
 use std::collections::HashMap;
 
@@ -9,14 +9,14 @@ use super::report::Report;
 use super::study::Study;
 
 pub(crate) fn check(study: &Study<'_>, report: &mut Report) {
-    // What is durable without gaps.
+    // Highest contiguous durable sequence number per region, partition and replica.
     let mut durable: HashMap<(RegionId, PartitionId, ReplicaId), Seq> = HashMap::new();
     let mut logged = study.evidence.logged.iter().peekable();
     for told in &study.evidence.advertised {
         while let Some(next) = logged.next_if(|next| next.order < told.order) {
             let name = (next.region, next.partition, next.commit.origin);
             let last = durable.entry(name).or_insert(0);
-            // Behind a gap nothing counts.
+            // Ignore commits that follow a gap.
             if next.commit.first_seq <= *last + 1 {
                 *last = next.commit.last_seq().max(*last);
             }
@@ -24,7 +24,7 @@ pub(crate) fn check(study: &Study<'_>, report: &mut Report) {
         for dot in told.vector.iter() {
             let name = (told.region, told.partition, dot.replica);
             let known = durable.get(&name).copied().unwrap_or(0);
-            // `>`: the last durable change itself may be told of.
+            // The last durable change may itself be advertised.
             if dot.seq > known {
                 report.add(format!(
                     "{} advertised at {} that {dot:?} in partition {} was durable, but had only \

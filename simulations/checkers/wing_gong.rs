@@ -1,27 +1,28 @@
-//! A search for a linearization of the operations on one register (Wing and Gong, 1993), with Lowe's memory of what was
-//! tried (2017): an order in which each operation takes place between its beginning and its end and finds what it must.
+//! Linearizability search for a single register (Wing and Gong, 1993), with Lowe's memoization
+//! (2017). It looks for an order in which each operation takes effect between its start and end and
+//! is consistent with the register's state.
 //!
-//! Knows nothing of evidence and clients, only of attempts on a value. Bounded: it gives up after so many steps.
+//! The search operates on abstract operations and gives up after a fixed number of steps.
 
 use std::collections::HashSet;
 
 use crate::evidence::Moment;
 
-/// A value of the register; values are numbered by whoever asks.
+/// A register value, numbered by the caller.
 pub(crate) type Value = u32;
 
-/// What an operation does to the register, or finds in it.
+/// An operation's effect on, or observation of, the register.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Step {
-    /// Makes it hold this (none: a delete), if it holds what is demanded.
+    /// Sets the value, or deletes it if `None`. The requirement must hold.
     Write { value: Option<Value>, demand: Demand },
-    /// Finds this.
+    /// Observes the given value.
     Read(Option<Value>),
-    /// Finds that a demand does not hold.
+    /// Observes that the requirement does not hold.
     Refusal(Demand),
 }
 
-/// What must be there before.
+/// A precondition on the register's state.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Demand {
     Any,
@@ -44,11 +45,11 @@ impl Demand {
 #[derive(Debug, Clone)]
 pub(crate) struct Attempt {
     pub(crate) started: Moment,
-    /// None if it may take place at any time after its beginning, or never.
+    /// `None` if the operation may take effect at any time after it starts, or never.
     pub(crate) ended: Option<Moment>,
-    /// The attempt of the same client that had ended when this began.
+    /// Index of the same client's previous completed attempt.
     pub(crate) after: Option<usize>,
-    /// The place of a write among all writes, counted from 1, where it is known: writes take place in this order.
+    /// A write's rank, if known (at least 1). Writes take effect in increasing rank order.
     pub(crate) rank: Option<u64>,
     pub(crate) step: Step,
 }
@@ -56,17 +57,17 @@ pub(crate) struct Attempt {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Verdict {
     Linearizable,
-    /// At most so many could be put in order, and this one, the first that was left of those that surely took place, never
-    /// found its place after them.
+    /// No linearization exists. The longest valid prefix had `placed` attempts, and `stuck` is the
+    /// first completed attempt that could not follow it.
     Not {
         placed: usize,
         stuck: usize,
     },
-    /// It took too long.
+    /// The search exceeded its step limit.
     GaveUp,
 }
 
-/// Looks for an order. The attempts are sorted by their beginnings.
+/// Searches for a linearization. `attempts` must be sorted by start time.
 pub(crate) fn search(attempts: &[Attempt], steps_max: usize) -> Verdict {
     let search = Search {
         attempts,
@@ -81,13 +82,14 @@ pub(crate) fn search(attempts: &[Attempt], steps_max: usize) -> Verdict {
     search.run(steps_max)
 }
 
-/// A choice that may have to be taken back.
+/// A decision that backtracking may undo.
 #[derive(Debug)]
 struct Choice {
     attempt: usize,
     state_before: Option<Value>,
     rank_before: u64,
-    /// Whether there was nothing to choose: an operation that changes nothing is put in its place as soon as it fits.
+    /// Whether the decision has no alternatives to try. Read-only operations are placed as soon as
+    /// they match.
     is_forced: bool,
 }
 
@@ -95,7 +97,7 @@ struct Search<'a> {
     attempts: &'a [Attempt],
     placed: Vec<u64>,
     choices: Vec<Choice>,
-    /// Those left that surely took place.
+    /// Number of completed attempts not yet placed.
     certain_left: usize,
     state: Option<Value>,
     rank: u64,
@@ -134,7 +136,8 @@ impl Search<'_> {
         (0..self.attempts.len()).filter(|attempt| !self.is_placed(*attempt))
     }
 
-    /// Attempts that may come next: they began before any that is left had ended.
+    /// Returns the attempts that may come next: those that started before any remaining attempt
+    /// finished.
     fn candidates(&self) -> impl Iterator<Item = usize> + '_ {
         let first_end = self
             .left()
@@ -142,13 +145,14 @@ impl Search<'_> {
             .min();
         self.left().filter(move |attempt| {
             let attempt = &self.attempts[*attempt];
-            // `<=`: at equal moments nothing is known, but of one client.
+            // Events at equal times are unordered, unless they belong to the same client.
             let is_begun = first_end.is_none_or(|end| attempt.started <= end);
             is_begun && attempt.after.is_none_or(|before| self.is_placed(before))
         })
     }
 
-    /// An attempt that changes nothing and fits the state. To place it at once never spoils anything.
+    /// Returns a read-only candidate that matches the current state. Placing it immediately never
+    /// rules out a solution.
     fn first_fitting_read(&self) -> Option<usize> {
         self.candidates()
             .find(|attempt| match &self.attempts[*attempt].step {
@@ -158,7 +162,8 @@ impl Search<'_> {
             })
     }
 
-    /// The first write from there on that may come next and was not tried in this situation.
+    /// Returns the first eligible write at or after index `from` that leads to an unvisited search
+    /// state.
     fn next_write(&mut self, from: usize) -> Option<usize> {
         let writes: Vec<usize> = self
             .candidates()
@@ -195,7 +200,7 @@ impl Search<'_> {
         }
     }
 
-    /// Takes the last choice back at which there was something to choose.
+    /// Undoes decisions through the most recent unforced one and returns its attempt.
     fn take_back(&mut self) -> Option<usize> {
         while let Some(choice) = self.choices.pop() {
             self.placed[choice.attempt / 64] &= !(1 << (choice.attempt % 64));
@@ -213,7 +218,7 @@ impl Search<'_> {
         let stuck = self
             .left()
             .find(|attempt| self.attempts[*attempt].ended.is_some());
-        // `>=`: the first time counts, unless nothing was ever noted.
+        // Keep the first dead end found at the greatest depth.
         if let Some(stuck) = stuck
             && (self.choices.len() > self.furthest.0 || self.furthest == (0, 0))
         {

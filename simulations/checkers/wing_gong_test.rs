@@ -1,4 +1,4 @@
-//! The search for a linearization, on attempts alone.
+//! Unit tests for the linearizability search.
 
 use proptest::prelude::*;
 
@@ -61,7 +61,7 @@ fn a_read_finds_the_last_write_before_it_or_one_beside_it() {
     assert_eq!(verdict(&read(3, 4, Some(2))), Verdict::Linearizable);
     assert!(is_not(&read(3, 4, None)));
     assert!(is_not(&read(6, 7, Some(1))));
-    // At equal moments nothing is known.
+    // Events at equal times are unordered.
     assert_eq!(verdict(&read(5, 7, Some(1))), Verdict::Linearizable);
 }
 
@@ -172,7 +172,7 @@ proptest! {
             if let Step::Write { value, .. } = step {
                 state = value;
             }
-            // It took effect in the middle.
+            // The linearization point lies within the operation's interval.
             let at = position * 10 + 100;
             attempts.push(attempt(at - before, at + after, step));
         }

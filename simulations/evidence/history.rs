@@ -1,4 +1,4 @@
-//! What clients did and what they were told.
+//! The history of client requests and responses.
 
 use std::collections::BTreeMap;
 
@@ -8,24 +8,24 @@ use bytes::Bytes;
 
 use super::Moment;
 
-/// A client: it does one operation at a time.
+/// Identifies a client. Each client runs one operation at a time.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ClientId(pub u16);
 
-/// An operation: its position in the history.
+/// An operation's index in the history.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct OperationId(pub u32);
 
-/// A batch: its operations are done together or not at all. They have the same beginning and the same end.
+/// Identifies an atomic batch. Its operations share the same start and end times.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct BatchId(pub u32);
 
-/// Operations of one session promise the four session guarantees to each other. Without tokens a session is a client
-/// in one region; with tokens it goes along with the token.
+/// Identifies the scope of the four session guarantees. Without tokens, a session is one client in
+/// one region. With tokens, the session follows the token.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct SessionId(pub u32);
 
-/// What a write demands of the present version.
+/// A write's precondition.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Condition {
     None,
@@ -33,32 +33,34 @@ pub enum Condition {
     Absent,
     /// `If-Match: *`.
     Present,
-    /// `If-Match` with an entity tag that an earlier read showed.
+    /// `If-Match` with an entity tag from an earlier read.
     Tag(String),
 }
 
-/// The consistency that was asked for, where it promises something that others do not.
+/// The guarantee provided by the requested consistency level.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Promise {
-    /// `eventual` in a region of several nodes: what the node that was asked has, which may be behind.
+    /// `eventual` in a multi-node region: reads the receiving node's possibly stale state.
     Node,
-    /// What one region can promise alone.
+    /// Linearizable within one region.
     Region,
-    /// `global_quorum`: what a majority of regions has acknowledged is read by a majority.
+    /// `global_quorum`: writes are acknowledged by, and reads consult, a majority of regions.
     Majority,
-    /// `strong`, or a write of a namespace that is written at home: answered by the home, which has everything that any
-    /// home before it has answered.
+    /// `strong`, or a write to a namespace that routes writes to its home region. The home region
+    /// serves it and has everything acknowledged by previous home regions.
     Home,
 }
 
-/// What was asked.
+/// A client request.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Action {
-    /// Writes a register. Values are unique in a history, but for some that are written with a context.
+    /// Writes a register. Values are unique within a history, except for some written with a causal
+    /// context.
     Put {
         value: Bytes,
         condition: Condition,
-        /// The versions that it replaces, as an answer gave them (`Atoll-Context`); `None`: what the region has.
+        /// The versions to replace, from a response's `Atoll-Context`. `None` replaces all versions
+        /// in the region.
         context: Option<String>,
     },
     /// Deletes a register.
@@ -67,7 +69,7 @@ pub enum Action {
     Get,
     /// Adds to a counter.
     Add { delta: i64, condition: Condition },
-    /// Resets what the region has seen of a counter.
+    /// Resets the counter additions that the region has observed.
     Reset,
     /// Reads a counter.
     Count,
@@ -75,14 +77,16 @@ pub enum Action {
     ChangeMembers {
         add: Vec<String>,
         remove: Vec<String>,
-        /// What it demands of the one member that it names; nothing where it names several.
+        /// Precondition on the single target member. Requests for several members are
+        /// unconditional.
         condition: Condition,
     },
-    /// Asks for one member.
+    /// Tests whether a member is in a set.
     Contains { member: String },
     /// Lists all members.
     Members,
-    /// Sets and removes fields of a map, in one request. Values are JSON texts, unique in a history.
+    /// Sets and removes map fields in one request. Values are JSON text and unique within a
+    /// history.
     ChangeFields {
         set: Vec<(String, String)>,
         remove: Vec<String>,
@@ -92,7 +96,7 @@ pub enum Action {
 }
 
 impl Action {
-    /// What it demands.
+    /// Returns the action's precondition.
     pub fn condition(&self) -> &Condition {
         match self {
             Self::Put { condition, .. }
@@ -103,7 +107,7 @@ impl Action {
         }
     }
 
-    /// The one member that it names; none if it names several, or is for something else.
+    /// Returns the target member if the action addresses exactly one set member.
     pub fn only_member(&self) -> Option<&str> {
         match self {
             Self::Contains { member } => Some(member),
@@ -115,7 +119,7 @@ impl Action {
         }
     }
 
-    /// Whether it can change anything.
+    /// Returns whether the action can modify data.
     pub fn is_write(&self) -> bool {
         !matches!(
             self,
@@ -124,78 +128,81 @@ impl Action {
     }
 }
 
-/// What an answer showed.
+/// The data returned in a response.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Shown {
-    /// Nothing: a write.
+    /// A write response with no data.
     Nothing,
-    /// There is no such register.
+    /// The register does not exist.
     Absent,
-    /// A register's one version.
+    /// A register's only visible value.
     Value(Bytes),
     /// A register's concurrent versions.
     Siblings(Vec<(Version, Bytes)>),
-    /// A counter's value; of an add, the value after it.
+    /// A counter's value. For an addition, this is the value after it was applied.
     Total(i64),
     /// Whether a member is in the set.
     Member(bool),
     /// All members, in order.
     Members(Vec<String>),
-    /// All fields, as JSON texts.
+    /// All fields, with values as JSON text.
     Fields(BTreeMap<String, String>),
 }
 
-/// A 2xx (or 404 to a read).
+/// A successful response: any 2xx status, or 404 for a read.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Answer {
     /// `Atoll-Staleness-Ms`.
     pub staleness_ms: Option<u64>,
-    /// `Atoll-Version`: of what was written or shown.
+    /// `Atoll-Version` of the value written or read.
     pub version: Option<Version>,
     /// `ETag`, with its quotes.
     pub tag: Option<String>,
     pub shown: Shown,
 }
 
-/// How an operation ended for its client.
+/// An operation's outcome as seen by its client.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Outcome {
     Done(Answer),
-    /// The answer promises that nothing was changed (4xx, and a 503 or 504 whose outcome is known).
+    /// The response guarantees that nothing was changed: a 4xx, or a 503 or 504 with a known
+    /// outcome.
     Refused {
         status: u16,
         code: String,
     },
-    /// It may or may not have been done, then or later: no answer, or an answer that says so.
+    /// The operation may or may not take effect, now or later. Either no response arrived or the
+    /// response reported an unknown outcome.
     Unknown {
         status: Option<u16>,
     },
 }
 
-/// One operation of a client on one record. Where a client repeats a request under its idempotency key until it is told
-/// what was decided, that is one operation, from the first time it is sent to the last answer.
+/// A client operation on one record. Retries with the same idempotency key count as a single
+/// operation, from the first request to the last response.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Operation {
     pub id: OperationId,
     pub client: ClientId,
     pub session: SessionId,
-    /// Of which batch it is a part, if it is.
+    /// The enclosing batch, if any.
     pub batch: Option<BatchId>,
-    /// Where it was answered: where it was sent, or at the home of its namespace, as the answer says; if none came, at the
-    /// last home that its client had met.
+    /// The region that served the operation: the receiving region, or the home region named in the
+    /// response. If a request for the home region got no response, the client's last known home
+    /// region.
     pub region: RegionId,
     pub promise: Promise,
     pub record: RecordId,
     pub action: Action,
-    /// When it was sent.
+    /// Time at which the request was sent.
     pub started: Moment,
-    /// When its answer came; `None` if none came.
+    /// Time at which the response arrived, if it did.
     pub ended: Option<Moment>,
     pub outcome: Outcome,
 }
 
 impl Operation {
-    /// Its answer, if it was done.
+    /// Returns the response if the operation succeeded.
     pub fn answer(&self) -> Option<&Answer> {
         match &self.outcome {
             Outcome::Done(answer) => Some(answer),
@@ -203,7 +210,7 @@ impl Operation {
         }
     }
 
-    /// Whether it may have taken effect.
+    /// Returns whether the operation may have taken effect.
     pub fn may_have_happened(&self) -> bool {
         !matches!(self.outcome, Outcome::Refused { .. })
     }

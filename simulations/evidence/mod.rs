@@ -1,6 +1,8 @@
-//! What a run leaves behind for the checkers: what clients did and were told, what the regions made durable, what they
-//! told each other, and what is there in the end. Plain data; nothing here knows how it was gathered, so that the same
-//! checkers judge a simulation and a history recorded over HTTP.
+//! Data recorded for the checkers: client operations, durable commits, messages between regions and
+//! the final state.
+//!
+//! These types are independent of how the data was collected, so the same checkers work for
+//! simulations and for histories recorded over HTTP.
 
 mod history;
 
@@ -24,20 +26,20 @@ pub use history::{
     Action, Answer, BatchId, ClientId, Condition, Operation, OperationId, Outcome, Promise, SessionId, Shown,
 };
 
-/// The namespace of records that expire. They are in no history: what clocks make of them is looked at by itself.
+/// Namespace for expiring records. These are excluded from the history and checked separately.
 pub const EXPIRING: &str = "expiring";
 
-/// Time since the run began, as a bystander with a perfect clock sees it.
+/// Time since the start of the run, measured by an ideal global clock.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 pub struct Moment(Duration);
 
 impl Moment {
-    /// So long after the beginning.
+    /// Returns the moment `elapsed` after the start of the run.
     pub fn after(elapsed: Duration) -> Self {
         Self(elapsed)
     }
 
-    /// How long after the beginning.
+    /// Returns the time since the start of the run.
     pub fn elapsed(self) -> Duration {
         self.0
     }
@@ -54,7 +56,7 @@ impl Add<Duration> for Moment {
 impl Sub for Moment {
     type Output = Duration;
 
-    /// Nothing if the other one is later.
+    /// Saturates at zero.
     fn sub(self, earlier: Self) -> Duration {
         self.0.saturating_sub(earlier.0)
     }
@@ -66,59 +68,60 @@ impl fmt::Display for Moment {
     }
 }
 
-/// Everything that a run leaves behind. Logs, what was sent, gauges and health are empty where nobody could look inside (over
-/// HTTP): checkers that need them then have nothing to say.
+/// Everything recorded during a run. Runs over HTTP have no logs, peer messages, gauges or health
+/// history, so checks that need those are skipped.
 #[derive(Debug, Clone, Default)]
 pub struct Evidence {
-    /// What clients did, in the order of their beginning.
+    /// Client operations, ordered by start time.
     pub operations: Vec<Operation>,
-    /// Commits that became durable, in the order in which that happened, over all regions.
+    /// Commits from all regions, in the order they became durable.
     pub logged: Vec<Logged>,
-    /// Vectors that regions told each other they had durably applied, in the order sent, over all regions.
+    /// Version vectors advertised by all regions, in the order sent.
     pub advertised: Vec<Advertised>,
-    /// Clock promises that nodes told each other, in the order sent, over all regions.
+    /// Closed timestamps published by all nodes, in the order sent.
     pub promised: Vec<ClockPromise>,
-    /// Sizes of what must stay bounded, as sampled during the run.
+    /// Samples of bounded resources.
     pub gauges: Vec<Gauge>,
-    /// The states that regions went through, by boots of their processes.
+    /// Health transitions, grouped by node boot.
     pub health: Vec<HealthHistory>,
-    /// What is there after everything was healed and left alone.
+    /// Each region's state after faults were healed and writes stopped.
     pub finals: BTreeMap<RegionId, FinalRegion>,
-    /// Whether the regions settled within the time that they are given.
+    /// Whether the regions converged in time.
     pub settled: Settled,
 }
 
-/// A commit, local or remote, that became durable in a region's log; seen at the disk.
+/// A local or remote commit that became durable in a region's log, as observed at the disk.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Logged {
-    /// When. Also says where it stands among operations and advertisements.
+    /// Time at which the commit became durable, comparable with operation and advertisement times.
     pub at: Moment,
-    /// The order among all events of the run, for equal times.
+    /// Global event sequence number, which breaks ties between equal times.
     pub order: u64,
     pub region: RegionId,
     pub partition: PartitionId,
-    /// Its place in that region's log; 0 if it has none, since rows of another region have brought what it does.
+    /// Index in the region's log, or 0 if the commit's effects arrived through a resync.
     pub index: LogIndex,
     pub commit: Arc<Commit>,
 }
 
-/// A vector that a region told a peer it had durably applied (heartbeat, welcome, acknowledgement); seen on the wire.
+/// A version vector that a region advertised as durably applied (in a heartbeat, welcome or
+/// acknowledgment), as observed on the wire.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Advertised {
     pub at: Moment,
-    /// As in [`Logged`].
+    /// Global event sequence number, which breaks ties between equal times.
     pub order: u64,
     pub region: RegionId,
     pub partition: PartitionId,
     pub vector: VersionVector,
 }
 
-/// A clock promise that a node told a peer (heartbeat); seen on the wire. Later commits of the region have greater stamps than
-/// `through` in the partitions that the node leads, but for some.
+/// A closed timestamp observed in a heartbeat. The region's later commits must have timestamps
+/// greater than `through` in every partition that the node leads, other than those in `except`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ClockPromise {
     pub at: Moment,
-    /// As in [`Logged`].
+    /// Global event sequence number, which breaks ties between equal times.
     pub order: u64,
     pub region: RegionId,
     pub through: Hlc,
@@ -126,71 +129,70 @@ pub struct ClockPromise {
     pub except: Vec<PartitionId>,
 }
 
-/// One size that must stay bounded.
+/// One sample of a bounded resource.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Gauge {
     pub at: Moment,
     pub region: RegionId,
-    /// What was measured.
     pub name: &'static str,
     pub value: u64,
-    /// The most that is allowed.
+    /// Maximum allowed value, inclusive.
     pub limit: u64,
 }
 
-/// How the liveness phase ended.
+/// Result of the liveness phase.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub enum Settled {
-    /// Nobody waited for it.
+    /// The run did not wait for convergence.
     #[default]
     NotAsked,
-    /// All regions had equal vectors and digests.
+    /// All regions reached equal version vectors and digests after this duration.
     After(Duration),
-    /// They did not within the bound; says what was still different.
+    /// The regions did not converge within `bound`. `detail` describes the remaining difference.
     Never { bound: Duration, detail: String },
 }
 
-/// One region in the end. Rows, names, vectors and scanned digests are empty where nobody could look inside.
+/// A region's final state. Rows, the listing index, version vectors and scanned digests are empty
+/// for runs over HTTP.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct FinalRegion {
-    /// All rows as stored, key and value.
+    /// Raw keys and values of all stored rows.
     pub rows: BTreeMap<Bytes, Bytes>,
-    /// The listing index as stored.
+    /// Raw entries of the listing index.
     pub names: BTreeMap<Bytes, Bytes>,
-    /// The vectors as stored.
+    /// Stored version vector of each partition.
     pub vectors: BTreeMap<PartitionId, VersionVector>,
-    /// The digest's root as the region answers it.
+    /// Root digest reported by the region.
     pub digest_root: String,
-    /// The digests of the partitions as the region answers them.
+    /// Partition digests reported by the region.
     pub digests: Vec<String>,
-    /// The digests of the partitions, computed anew from all rows.
+    /// Partition digests recomputed from a full scan.
     pub scanned_digests: Vec<String>,
-    /// The ledger.
     pub losers: Vec<LedgerEntry>,
-    /// What reading each record of the history shows. Registers, counters, sets and maps.
+    /// Result of reading each register, counter, set and map in the history.
     pub reads: BTreeMap<RecordId, Shown>,
 }
 
-/// One boot of a region's process, as far as its health is concerned.
+/// Health history for one boot of a node.
 #[derive(Debug, Clone, PartialEq)]
 pub struct HealthHistory {
     pub region: RegionId,
-    /// Which boot of it, counted over all regions.
+    /// Boot number, unique across all regions.
     pub boot_id: u64,
-    /// For how long it was seen.
+    /// Length of the observation period.
     pub lasted: Duration,
-    /// `calm_ms` of its configuration.
+    /// Configured stabilization period, in milliseconds.
     pub calm_ms: u64,
-    /// The changes of its state, oldest first; the oldest are missing where there were very many.
+    /// State transitions, oldest first. The oldest are dropped if there are too many.
     pub transitions: Vec<Transition>,
 }
 
-/// Something that must not be.
+/// An invariant violation.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Violation {
-    /// The checker that found it: its file's name.
+    /// Name of the reporting checker.
     pub checker: &'static str,
-    /// What is wrong, with the names of everything involved.
+    /// Description that identifies the operations, records and regions involved.
     pub detail: String,
 }
 

@@ -1,9 +1,11 @@
-//! Somebody who changes the nodes of regions in the middle of load and of faults: adds, drains and removes them, puts empty disks
-//! into them, lets a region of one node grow and shrinks it again. A change that was begun is finished, in the end when all is
-//! healed: commands that were refused or not answered are given again, at other nodes.
+//! A simulated operator that changes region membership under load and faults.
 //!
-//! Like an operator it goes by what a node shows, which may be behind, and puts a new `regions.toml` onto one machine after the
-//! other. It takes no disk away before the copies that it relies on are there ([`plans`]).
+//! The operator adds, drains and removes nodes, replaces disks, and grows and shrinks regions.
+//! Every change is completed, at the latest after the cluster has healed: commands that are
+//! rejected or get no response are retried on other nodes.
+//!
+//! Like a real operator, it acts on a node's possibly stale view and rolls out `regions.toml` one
+//! machine at a time. It only wipes a disk when enough other replicas exist (see [`plans`]).
 
 mod plans;
 
@@ -27,84 +29,82 @@ use crate::world::{Called, Membership, World};
 
 use plans::Planner;
 
-/// How often a change is considered.
+/// Interval between decisions on whether to start a change.
 const INTERVAL: Duration = Duration::from_millis(100);
-/// Intervals in ten seconds: the unit of the rate.
+/// Number of intervals in ten seconds, the period in which rates are expressed.
 const INTERVALS: u64 = 100;
-/// Between two commands about one change.
+/// Delay between commands for the same change.
 const COMMAND_PAUSE: Duration = Duration::from_millis(500);
-/// Nobody waits longer for an answer.
+/// Timeout for one command.
 const TIMEOUT: Duration = Duration::from_secs(8);
-/// Between two machines that get a new configuration.
+/// Delay between machines during a configuration rollout.
 const ROLLOUT_PAUSE: Duration = Duration::from_millis(150);
-/// A node that does not go over to a configuration is told again, and one that does not start is started again, after so long.
+/// Time after which a rollout retries a reload, or restarts a node that is stuck in startup.
 const ROLLOUT_TIMEOUT: Duration = Duration::from_secs(4);
-/// What this operator lets crash comes back after about this.
+/// Approximate downtime of a node that this operator crashes.
 const DOWN: Duration = Duration::from_secs(1);
-/// Of a hundred commands so many are the last one again, though it was done.
+/// Percentage of commands that repeat the previous command, even if it succeeded.
 const REPEAT_PERCENT: u64 = 8;
-/// Of a hundred removals so many ask for no more copies than are left.
+/// Percentage of removals that set `fewer_copies=true`.
 const FEWER_COPIES_PERCENT: u64 = 80;
-/// Of a hundred commands so many go to a node of the region that may not take part in it.
+/// Percentage of commands that may be sent to a node that is not a member of its region.
 const ANYWHERE_PERCENT: u64 = 10;
 
-/// What comes next in a change.
+/// One step of a membership change.
 #[derive(Debug, Clone, PartialEq, Eq)]
 enum Step {
-    /// `regions.toml` names these nodes from now on.
+    /// Writes a `regions.toml` that lists these nodes.
     File(BTreeSet<u64>),
-    /// Wait until the nodes of the region have read it.
+    /// Waits until the region's nodes have loaded the configuration.
     Rolled,
-    /// A machine starts with an empty disk.
+    /// Starts a machine with an empty disk.
     Prepare(Site),
-    /// It is to have this role, or to leave.
+    /// Sets a node's desired role. `None` marks the node for removal.
     Want(Site, Option<NodeRole>),
-    /// Clients hear of a node, or that it goes.
+    /// Adds a node to the clients' endpoint list, or removes it.
     List(Site, bool),
-    /// Give commands until all is as wanted.
+    /// Sends commands until the membership matches the desired state.
     Settle,
-    /// Somebody gives a command that is refused.
+    /// Sends a command that is expected to be rejected.
     Mistake(Site, &'static str),
-    /// A machine fails, and its disk is lost.
+    /// Crashes a machine and discards its disk.
     Lose(Site),
-    /// A process dies, and is started again a while later.
+    /// Crashes a process and restarts it after a delay.
     Crash(Site),
-    /// A machine is not used any more.
+    /// Takes a machine out of service.
     Retire(Site),
-    /// Some time passes.
     Rest(Duration),
-    /// The change is made: what it was.
+    /// Marks the change as complete and records the given situation.
     Done(&'static str),
 }
 
-/// Whoever changes the nodes of one region.
+/// The operator's state for one region.
 struct RegionOperator {
     region: RegionId,
-    /// The nodes that the file names.
+    /// Numbers of the nodes listed in the configuration file.
     numbers: BTreeSet<u64>,
     wanted: Wanted,
     steps: VecDeque<Step>,
     next: Moment,
-    /// What had befallen the region when the change was begun.
+    /// The region's fault count when the current change started.
     faults_before: u64,
     last: Option<(Site, &'static str)>,
 }
 
-/// Changes nodes.
+/// Drives membership changes in all regions.
 pub struct NodeOperator {
     mix: Mix,
     dice: Dice,
     operators: Vec<RegionOperator>,
     file: Arc<ClusterConfig>,
     next_rollout: Moment,
-    /// When each node was last told of a file.
+    /// Earliest time at which the configuration may be sent to each node again.
     told: BTreeMap<Site, Moment>,
     boots: Vec<(Moment, Site)>,
     is_over: bool,
 }
 
 impl NodeOperator {
-    /// As the mix says.
     pub fn new(mix: &Mix, world: &World) -> Self {
         let dice = Dice::new(mix.seed, "operator of nodes");
         let numbers = mix.first_nodes();
@@ -131,7 +131,7 @@ impl NodeOperator {
         Self {
             mix: mix.clone(),
             operators,
-            // All machines have the same in the beginning.
+            // All machines start with the same configuration.
             file: Arc::clone(&world.machine(world.sites()[0]).cluster),
             dice,
             next_rollout: Moment::default(),
@@ -141,12 +141,12 @@ impl NodeOperator {
         }
     }
 
-    /// From now on changes are finished and none begun.
+    /// Stops starting new changes. Changes in progress still run to completion.
     pub fn begin_nothing_more(&mut self) {
         self.is_over = true;
     }
 
-    /// Does what is due.
+    /// Performs the actions that are due.
     pub fn act(&mut self, world: &mut World) {
         let Some(comings) = self.mix.comings else { return };
         let now = world.now();
@@ -169,7 +169,7 @@ impl NodeOperator {
         }
     }
 
-    /// What is still to be done, when nothing new is begun.
+    /// Describes the remaining work, if any, and schedules the steps needed to finish it.
     pub fn unfinished(&mut self, world: &World) -> Option<String> {
         self.mix.comings?;
         for operator in &mut self.operators {
@@ -198,7 +198,8 @@ impl NodeOperator {
             context.is_some_and(|context| context.groups.expelled().is_none())
         };
         let unaware = removed.into_iter().find(is_unaware)?;
-        // All that its file names have left since, so it has nobody to ask: it is stopped, as the manual says.
+        // If every peer in the node's configuration has since left, the node cannot learn of its
+        // removal. Stop it, as the manual instructs.
         let members = world.members_of(unaware.region);
         let names_none = |file: Arc<ClusterConfig>| members.iter().all(|site| file.node(&site.node).is_err());
         let mut operators = self.operators.iter_mut();
@@ -210,13 +211,14 @@ impl NodeOperator {
         Some(format!("{unaware} has not detected its removal"))
     }
 
-    // --- the file
+    // --- Configuration rollout
 
-    /// The nodes that have not read the present file.
+    /// Returns the nodes that have not loaded the current configuration.
     fn behind(&self, world: &World) -> Vec<Site> {
         let mut sites = world.sites();
-        // What was removed may refuse it, for the sake of members that it knows. But the region may need it to the end of its removal:
-        // where it does not start, it gets the file, as its error says.
+        // Skip removed nodes, which may reject a file that omits members from their stale view.
+        // However, the region may need such a node to complete the removal, so a node that fails to
+        // start does get the file, as its error message advises.
         let is_stuck = |site: Site| world.has_refused_to_start(site) && !world.serves(site);
         sites.retain(|site| world.membership(*site) != Membership::Removed || is_stuck(*site));
         sites.retain(|site| {
@@ -252,7 +254,8 @@ impl NodeOperator {
     fn is_rolled(&mut self, world: &mut World, number: usize) -> bool {
         let region = self.operators[number].region;
         let is_rolled = self.behind(world).iter().all(|site| site.region != region);
-        // Nodes refuse a file that lacks a member, and say that it must be removed first. One that lagged may have shown it as gone.
+        // Nodes reject a file that omits a current member. A lagging node may have reported that
+        // member as removed, so reconcile the membership again.
         if !is_rolled && self.is_over {
             self.settle(world, number);
         }
@@ -272,7 +275,7 @@ impl NodeOperator {
         self.told.clear();
     }
 
-    // --- changes
+    // --- Membership changes
 
     fn begin(&mut self, world: &World, number: usize, comings: Comings) {
         let operator = &mut self.operators[number];
@@ -294,7 +297,7 @@ impl NodeOperator {
         operator.steps = plan;
     }
 
-    /// Takes a step; true when the next one may be taken.
+    /// Runs a step. Returns `true` if the step is complete.
     fn take(&mut self, world: &mut World, number: usize, step: Step) -> bool {
         let region = self.operators[number].region;
         match step {
@@ -352,7 +355,8 @@ impl NodeOperator {
         true
     }
 
-    /// An empty disk, a clock that somebody has looked at, the file, and the process.
+    /// Boots a machine with an empty disk, a correct clock and the current configuration. Returns
+    /// `false` if the step must be retried later.
     fn prepare(&mut self, world: &mut World, site: Site) -> bool {
         if world.is_up(site) {
             world.crash(site, self.dice.below(CRASH_STEPS_MAX));
@@ -360,8 +364,9 @@ impl NodeOperator {
         let machine = world.machine(site);
         machine.clock.set(0, 0);
         machine.disk.set_full(false);
-        // The incarnation of a disk is named by the second in which it begins, and must not have the name of one before. An earlier name
-        // will do: the disk before may have begun under a clock that was minutes ahead. The process may start in the next second.
+        // A disk's incarnation is its creation time in seconds and must not be reused. A lower
+        // value is fine, since the previous disk may have been created under a clock that was
+        // minutes ahead. Also check the next second, in which the process may start.
         let now = machine.clock.seconds();
         if world
             .incarnations(site)
@@ -379,7 +384,7 @@ impl NodeOperator {
         true
     }
 
-    /// A node of a region that serves, of those that take part, or now and then of all.
+    /// Picks a serving node in `region`. Usually only members are considered.
     fn somebody(&self, world: &World, region: RegionId) -> Option<Site> {
         let sites = match self.dice.percent(ANYWHERE_PERCENT) {
             true => world.sites_of(region),
@@ -388,7 +393,7 @@ impl NodeOperator {
         let serves = |site: &Site| world.serves(*site);
         let mut serving: Vec<Site> = sites.into_iter().filter(serves).collect();
         if serving.is_empty() {
-            // Those that are to come may wait for those that are to go.
+            // Joining nodes may be waiting for the nodes that are being removed.
             serving = world.sites_of(region).into_iter().filter(serves).collect();
         }
         (!serving.is_empty()).then(|| *self.dice.pick(&serving))
@@ -420,7 +425,7 @@ impl NodeOperator {
         false
     }
 
-    /// A command about a node, to another or to itself.
+    /// Sends a membership command for `site` to `asked`, which may be the same node.
     fn command(&self, world: &World, asked: Site, site: Site, verb: &'static str) {
         let option = match verb {
             "remove" if self.dice.percent(FEWER_COPIES_PERCENT) => "?fewer_copies=true",
@@ -456,14 +461,15 @@ impl NodeOperator {
     }
 }
 
-/// The first difference between what a node shows and what is wanted, and the command that undoes it.
+/// Returns the command that resolves the first difference between a node's view of the membership
+/// and the desired state.
 fn due(wanted: &Wanted, world: &World, asked: Site) -> Option<(Site, &'static str)> {
     let shown = members_by(world, asked)?;
     let sites = world.machines_of(asked.region);
     let site_of = |node| sites.iter().copied().find(|site| site.node == node);
     let is_shown = |site: &&Site| shown.keys().any(|member| member.node == site.node);
     let missing = wanted.roles.keys().find(|site| !is_shown(site));
-    // The last one can go only when another has come.
+    // The last member can only be removed after another node has joined.
     if let (1, Some(site)) = (shown.len(), missing) {
         return Some((*site, "add"));
     }

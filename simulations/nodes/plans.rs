@@ -1,4 +1,4 @@
-//! What may be done about the nodes of a region, and in which steps.
+//! Step-by-step plans for each kind of membership change.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -13,11 +13,12 @@ use crate::mix::Coming;
 use crate::world::World;
 use crate::world::site::Site;
 
-/// With so many voters everywhere, one of them may lose its disk: the others have all that was agreed on.
+/// Minimum number of voters in every Raft group for one disk to be lost without losing committed
+/// entries.
 const VOTERS_TO_LOSE_ONE: usize = 3;
-/// A node that is to be added crashes before it is, so many times in a hundred.
+/// Percentage of new nodes that crash before they have joined.
 const NEW_CRASH_PERCENT: u64 = 25;
-/// A node that is to be removed is away meanwhile.
+/// Percentage of removals during which the node is down.
 const AWAY_PERCENT: u64 = 25;
 
 const ALL: [Coming; 8] = [
@@ -31,7 +32,7 @@ const ALL: [Coming; 8] = [
     Coming::Shrink,
 ];
 
-/// A region of one node gets two more.
+/// Returns a plan that grows a single-node region to three nodes.
 pub(super) fn growth(world: &World, region: RegionId, dice: &Dice) -> VecDeque<Step> {
     let machines = world.machines_of(region);
     let (second, third) = (machines[1], machines[2]);
@@ -56,7 +57,7 @@ pub(super) fn growth(world: &World, region: RegionId, dice: &Dice) -> VecDeque<S
     steps.into()
 }
 
-/// Whoever plans a change of a region.
+/// Plans membership changes for one region.
 pub(super) struct Planner<'a> {
     pub(super) world: &'a World,
     pub(super) operator: &'a RegionOperator,
@@ -64,7 +65,7 @@ pub(super) struct Planner<'a> {
 }
 
 impl Planner<'_> {
-    /// What is done next; nothing where that cannot be done now.
+    /// Picks a change and returns its steps, or no steps if the change is not currently possible.
     pub(super) fn draw(&self, only: Option<Coming>) -> VecDeque<Step> {
         let steps = match only.unwrap_or_else(|| *self.dice.pick(&ALL)) {
             Coming::Add => self.add(),
@@ -87,14 +88,14 @@ impl Planner<'_> {
         found.map(|(site, _)| *site).collect()
     }
 
-    /// Machines that do not take part.
+    /// Returns the region's machines that are not in the desired membership.
     fn others(&self) -> Vec<Site> {
         let mut machines = self.world.machines_of(self.operator.region);
         machines.retain(|site| !self.operator.wanted.roles.contains_key(site));
         machines
     }
 
-    /// The number of a machine in its region.
+    /// Returns the one-based index of a machine within its region.
     fn number(&self, site: Site) -> u64 {
         let machines = self.world.machines_of(self.operator.region);
         let place = machines.iter().position(|machine| *machine == site);
@@ -192,7 +193,8 @@ impl Planner<'_> {
         let (old, new) = (*self.dice.pick(&members), *self.dice.pick(&others));
         let mut steps = self.add_steps(new);
         if self.dice.percent(40) && members.len() > 1 {
-            // The other way is under way before this one has ended. The only node must have read of the new one first.
+            // Overlap the removal with the addition. This needs more than one member, because a
+            // sole member must first load a configuration that lists the new node.
             steps.retain(|step| *step != Step::Settle);
         }
         steps.extend(self.remove_steps(old));
@@ -219,7 +221,7 @@ impl Planner<'_> {
             }
             steps.push(Step::Prepare(site));
         } else {
-            // It is back before anybody has removed the one that it was.
+            // The node returns before its previous incarnation has been removed.
             steps.push(Step::Prepare(site));
             steps.push(Step::Rest(dice.around(Duration::from_secs(1))));
             if dice.percent(50) {

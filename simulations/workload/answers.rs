@@ -1,4 +1,4 @@
-//! HTTP answers as outcomes, by the contract.
+//! Converts HTTP responses to operation outcomes according to the API contract.
 
 use atoll::model::ids::RegionId;
 use atoll::model::record::Version;
@@ -10,10 +10,11 @@ use serde_json::Value;
 
 use crate::evidence::{Action, Answer, Outcome, Shown};
 
-/// The status (424, RFC 4918) of operations that were refused because another one of their batch was.
+/// Status (RFC 4918) for operations that failed because another operation in their batch was
+/// rejected.
 const ANOTHER_WAS_REFUSED: u16 = 424;
 
-/// What an answer means; the error says how it breaks the contract.
+/// Converts a response to an outcome. The error describes a violation of the API contract.
 pub fn outcome(action: &Action, response: &Response<Bytes>) -> Result<Outcome, String> {
     let status = response.status().as_u16();
     let body = response.body();
@@ -46,7 +47,8 @@ pub fn outcome(action: &Action, response: &Response<Bytes>) -> Result<Outcome, S
     }))
 }
 
-/// A refusal that says nothing of it promises that nothing was done; what has taken too long must say so.
+/// Returns whether a failed write may have been applied. Without `committed_locally`, a rejection
+/// guarantees that nothing changed, but a timeout does not.
 fn may_be_made(status: u16, committed_locally: &Value) -> bool {
     match status {
         504 => committed_locally.as_bool() != Some(false),
@@ -54,11 +56,12 @@ fn may_be_made(status: u16, committed_locally: &Value) -> bool {
     }
 }
 
-/// What the answer to a batch means for each of its operations.
+/// Converts a batch response to one outcome per operation.
 pub fn outcomes(actions: &[&Action], response: &Response<Bytes>) -> Result<Vec<Outcome>, String> {
     let status = response.status().as_u16();
     if status != 200 {
-        // As of any other write; a refusal is that of one operation, and the others go with it.
+        // Batch errors have the same form as other write errors. If one operation is rejected, the
+        // rest fail with it.
         let whole = outcome(&Action::Reset, response)?;
         let refused = json(response.body())?["operation"].as_u64();
         let positions = 0..actions.len() as u64;
@@ -100,12 +103,12 @@ pub fn outcomes(actions: &[&Action], response: &Response<Bytes>) -> Result<Vec<O
         .collect()
 }
 
-/// Who has answered.
+/// Returns the region that served the request.
 pub fn region(response: &Response<Bytes>) -> Option<RegionId> {
     header(response, "atoll-region")?.parse().ok()
 }
 
-/// Whether it was refused because a new home has not started yet.
+/// Returns whether the request was rejected because a new home region is still taking over.
 pub fn is_taking_over(response: &Response<Bytes>) -> bool {
     let says = |problem: &Value| {
         let detail = problem["detail"].as_str();

@@ -1,7 +1,7 @@
-//! The reading that tells from outside whether half of a batch can be seen.
+//! Client-side check that a partial batch is never visible.
 //!
-//! Each batch puts a pair of registers that nothing else writes, one right after the other. So of both the same batch wins
-//! in every region, whatever it meets, and the stamps of what a listing shows follow each other.
+//! Each batch writes two registers back to back, and no other operation writes them. The same batch
+//! therefore wins both registers in every region, and a listing must show consecutive timestamps.
 
 use atoll::model::ids::RegionId;
 use atoll::model::record::{RecordId, RecordType, Version};
@@ -14,7 +14,7 @@ use crate::evidence::{Action, Condition};
 use crate::world::Called;
 
 impl Client {
-    /// The writes of a pair.
+    /// Returns the two writes to a register pair.
     pub(super) fn pair(&self, tag: &str, memory: &mut Memory) -> [(RecordId, Action); 2] {
         let value = self.unique(memory);
         ["left", "right"].map(|side| {
@@ -28,7 +28,7 @@ impl Client {
         })
     }
 
-    /// Lists a pair: both are there or none, and of the same batch.
+    /// Lists a register pair and checks that both registers are absent or come from the same batch.
     pub(super) async fn look_at_pair(&self, region: RegionId) {
         let prefix = format!("{}pair-", tag(self.dice.below(self.workload.keys)));
         let request = requests::list(PLAIN, &prefix);

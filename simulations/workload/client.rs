@@ -1,4 +1,4 @@
-//! One client: one operation after the other, against the region where its session is.
+//! A simulated client that sends one operation at a time to its current region.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -18,17 +18,16 @@ use crate::world::{Called, Gateway, time};
 
 /// The namespace with the default policy.
 pub(super) const PLAIN: &str = "plain";
-/// The namespace with a home region: at first the first of all.
+/// The namespace with a home region, which is initially the first region.
 pub const HOMED: &str = "homed";
 /// The namespace that keeps siblings.
 pub const KEPT: &str = "kept";
-/// A client that is patient waits longer than any request may take.
+/// Default client timeout, longer than any request may take on the server.
 pub(super) const TIMEOUT: Duration = Duration::from_secs(8);
 
-/// A client.
 pub struct Client {
     pub id: ClientId,
-    /// Requests take so long at least.
+    /// Minimum one-way latency of a request.
     pub tick: Duration,
     pub dice: Dice,
     pub workload: Workload,
@@ -40,21 +39,22 @@ pub struct Client {
 pub(super) struct Memory {
     region: RegionId,
     session: SessionId,
-    /// Without tokens: what it does at a home region, wherever it sends it.
+    /// Session for home-region operations when tokens are disabled, regardless of where they are
+    /// sent.
     home_session: SessionId,
-    /// The last home region that it has met.
+    /// The most recently observed home region.
     home: RegionId,
-    /// Who has given the last answer; none if none came.
+    /// The region that served the last request, or `None` if there was no response.
     pub(super) answered_by: Option<RegionId>,
     pub(super) values: u64,
-    /// By record, and member where it is of one: the entity tag that was shown last.
+    /// The last observed entity tag, by record and optional set member.
     pub(super) tags: BTreeMap<(RecordId, Option<String>), String>,
     pub(super) contexts: BTreeMap<RecordId, String>,
     pub(super) token: Option<String>,
 }
 
 impl Client {
-    /// Works until a moment.
+    /// Runs operations until `until`.
     pub async fn run(self, until: Moment) {
         let mut memory = Memory {
             region: *self.dice.pick(&self.regions),
@@ -74,7 +74,7 @@ impl Client {
             }
             if self.dice.percent(self.workload.roaming_percent) {
                 memory.region = *self.dice.pick(&self.regions);
-                // With a token the session goes along.
+                // A session only carries over to another region with a token.
                 if !self.workload.tokens {
                     memory.session = self.history.new_session();
                 }
@@ -100,7 +100,7 @@ impl Client {
         let is_keyed = is_write
             && self.workload.keyed_percent > 0
             && self.dice.percent(self.workload.keyed_percent)
-            // A repeat at another home is another write there.
+            // A retry that reaches a new home region would be executed as a separate write.
             && (promise != Promise::Home || self.workload.hand_overs == 0);
         let sending = Sending {
             key: is_keyed.then(|| format!("operation-{}", ids[0].0)),
@@ -112,7 +112,8 @@ impl Client {
         match self.send_until_decided(&sending, timeout, memory).await {
             Ok(outcomes) => {
                 let now = time::now();
-                // A refusal can be that of any region on the way, but for what only the home can know.
+                // Any forwarding region can reject a request, but only the home region evaluates
+                // preconditions.
                 let is_by_home = matches!(
                     outcomes.first(),
                     Some(Outcome::Done(_) | Outcome::Refused { status: 412, .. })
@@ -131,8 +132,9 @@ impl Client {
             }
             Err(detail) => self.history.violated(ids[0], &detail),
         }
-        // After a broken connection a client is another one: what it asked may still be under way. So it is after waiting in vain, maybe
-        // for what its session has seen.
+        // Start a new session after a broken connection, because the request may still be in
+        // flight. Do the same after a timeout, which may have been spent waiting for the session's
+        // dependencies.
         let outcome = self.history.outcome(ids[0]);
         if matches!(
             outcome,
@@ -152,7 +154,7 @@ impl Client {
         let mut actions = ask.parts.iter().map(|(_, action)| action);
         let has_condition = actions.any(|action| *action.condition() != Condition::None);
         if record.namespace.as_str() == HOMED {
-            // Where all writes are made at home, their level does not matter.
+            // If all writes go to the home region, their consistency level does not matter.
             let is_any = self.workload.home_writes && first.is_write();
             let level = match is_any {
                 true => *self.dice.pick(&[Some("strong"), None, Some("eventual")]),
@@ -171,7 +173,7 @@ impl Client {
     fn begin(&self, ask: &Ask, promise: Promise, memory: &Memory) -> Vec<OperationId> {
         let session = match promise {
             Promise::Home if !self.workload.tokens => memory.home_session,
-            // Nothing but a token keeps a node from showing less than another one has shown.
+            // Without a token, reads on different nodes need not be monotonic.
             Promise::Node if !self.workload.tokens => self.history.new_session(),
             _ => memory.session,
         };
@@ -179,7 +181,7 @@ impl Client {
         let batch = ask.is_batch.then(|| self.history.next_batch());
         let begin = |(record, action): &(RecordId, Action)| {
             self.history.begin(Operation {
-                id: OperationId(0), // The history gives it another one.
+                id: OperationId(0), // Assigned by the history.
                 client: self.id,
                 session,
                 batch,
@@ -196,7 +198,7 @@ impl Client {
     }
 }
 
-/// What reading some records of a region shows in the end; the error names what could not be read.
+/// Reads the final values of `records` in `region`. Fails if any record cannot be read.
 pub async fn read_all(
     gateway: Gateway,
     region: RegionId,

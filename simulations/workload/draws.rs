@@ -1,5 +1,5 @@
-//! What a client asks for next: one operation, or a batch of some on records with a common tag. Few records, and few parts of
-//! each, so that clients meet.
+//! Generates client requests: single operations, or batches on records that share a hash tag. The
+//! numbers of records, members and fields are small so that clients conflict.
 
 use atoll::model::ids::{Key, Namespace};
 use atoll::model::record::{RecordId, RecordType};
@@ -8,18 +8,17 @@ use bytes::Bytes;
 use super::client::{Client, HOMED, KEPT, Memory, PLAIN};
 use crate::evidence::{Action, Condition};
 
-/// Members and fields that a set or map has at most.
+/// Maximum number of members in a set or fields in a map.
 const PARTS: u64 = 4;
 
-/// What a client asks for in one request.
+/// The operations of one request.
 pub struct Ask {
-    /// Records and what is to be done with them; one unless it is a batch.
+    /// The action for each record. Only batches have more than one element.
     pub parts: Vec<(RecordId, Action)>,
-    /// Whether it is sent as a batch.
     pub is_batch: bool,
 }
 
-/// What is done to which records.
+/// An operation category, which determines the namespace and record type.
 #[derive(Clone, Copy)]
 pub(super) enum Kind {
     Register,
@@ -40,7 +39,7 @@ impl Kind {
         }
     }
 
-    /// The type of the records, and how their keys begin.
+    /// Returns the record type and key prefix.
     fn records(self) -> (RecordType, &'static str) {
         match self {
             Self::Register => (RecordType::Register, "r"),
@@ -54,7 +53,7 @@ impl Kind {
     }
 }
 
-/// What the keys of a batch have in common.
+/// Returns the hash tag shared by the keys of a batch.
 pub(super) fn tag(number: u64) -> String {
     format!("{{b{number}}}")
 }
@@ -93,7 +92,7 @@ impl Client {
     fn record(&self, kind: Kind) -> RecordId {
         let number = self.dice.below(self.workload.keys);
         let (record_type, prefix) = kind.records();
-        // Some of what batches write is written by others too.
+        // Let single operations also target some of the records that batches write.
         let is_shared = self.workload.batches > 0 && kind.namespace() == PLAIN && self.dice.percent(30);
         let key = if is_shared && !matches!(kind, Kind::Register) {
             format!("{}{prefix}", tag(number))
@@ -103,7 +102,8 @@ impl Client {
         record(kind.namespace(), record_type, &key)
     }
 
-    /// A batch: a pair of registers, and some of a counter, a set, a map and a register with a condition.
+    /// Generates a batch that writes a register pair and, at random, a counter, a set, a map and a
+    /// conditional register.
     fn batch(&self, memory: &mut Memory) -> Ask {
         let tag = tag(self.dice.below(self.workload.keys));
         let mut parts = Vec::new();
@@ -118,7 +118,7 @@ impl Client {
             }
         }
         let pair = self.pair(&tag, memory);
-        // Sometimes first, sometimes last, sometimes between, but always together.
+        // Insert the pair at a random position, keeping its writes adjacent.
         let place = self.dice.index(parts.len() + 1);
         parts.splice(place..place, pair);
         Ask {
@@ -184,9 +184,9 @@ impl Client {
         format!("c{}-{}", self.id.0, memory.values)
     }
 
-    /// Whether a write to a set or counter has a condition.
+    /// Decides whether a write to a set or counter is conditional.
     fn is_conditional(&self) -> bool {
-        // Mixes without any draw nothing for it.
+        // Do not consume a random number if conditional writes are disabled.
         self.workload.conditional_percent > 0 && self.dice.percent(self.workload.conditional_percent)
     }
 
@@ -199,7 +199,7 @@ impl Client {
         }
     }
 
-    /// Some members or fields.
+    /// Picks between `from` and `to` member or field names.
     fn parts(&self, prefix: &str, from: u64, to: u64) -> Vec<String> {
         let mut parts: Vec<String> = (0..PARTS).map(|part| format!("{prefix}{part}")).collect();
         let count = self.dice.between(from, to);

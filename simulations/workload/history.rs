@@ -1,4 +1,4 @@
-//! The history that clients write together.
+//! The operation history shared by all clients.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -16,7 +16,7 @@ struct State {
     sessions: u32,
 }
 
-/// All operations so far; clones share them.
+/// All operations so far. Clones share the same history.
 #[derive(Clone)]
 pub struct History {
     state: Arc<Mutex<State>>,
@@ -24,7 +24,6 @@ pub struct History {
 }
 
 impl History {
-    /// An empty one.
     pub fn new(recorder: Recorder) -> Self {
         Self {
             state: Arc::default(),
@@ -38,13 +37,13 @@ impl History {
         SessionId(state.sessions)
     }
 
-    /// The name of a batch that begins with the next operation.
+    /// Returns the ID for a batch that starts with the next operation.
     pub fn next_batch(&self) -> BatchId {
         let position = self.state.lock().operations.len();
         BatchId(u32::try_from(position).expect("the operation count fits in a u32"))
     }
 
-    /// An operation begins. Gives it its name.
+    /// Records the start of an operation and assigns its ID.
     pub fn begin(&self, mut operation: Operation) -> OperationId {
         let mut state = self.state.lock();
         let id = u32::try_from(state.operations.len()).expect("the operation count fits in a u32");
@@ -62,7 +61,8 @@ impl History {
         OperationId(id)
     }
 
-    /// It ends. What belongs to a home was done where the answer says.
+    /// Records an operation's outcome. Home-region operations are attributed to the region that
+    /// served them.
     pub fn end(&self, id: OperationId, now: Moment, outcome: Outcome, answered_by: Option<RegionId>) {
         self.recorder
             .event(format_args!("#{} finished: {outcome:?}", id.0));
@@ -78,29 +78,28 @@ impl History {
         }
     }
 
-    /// Its answer breaks the contract.
+    /// Reports that an operation's response violates the API contract.
     pub fn violated(&self, id: OperationId, detail: &str) {
         let detail = format!("#{}: {detail}", id.0);
         self.recorder.violated("contract", detail);
     }
 
-    /// How it has ended, so far.
+    /// Returns the currently recorded outcome of an operation.
     pub fn outcome(&self, id: OperationId) -> Outcome {
         self.state.lock().operations[id.0 as usize].outcome.clone()
     }
 
-    /// Whether no operation is under way.
+    /// Returns whether no operation is in flight.
     pub fn have_all_ended(&self) -> bool {
         let state = self.state.lock();
         state.operations.iter().all(|operation| operation.ended.is_some())
     }
 
-    /// All of them.
     pub fn operations(&self) -> Vec<Operation> {
         self.state.lock().operations.clone()
     }
 
-    /// The records that were touched.
+    /// Returns every record that an operation has accessed.
     pub fn records(&self) -> BTreeSet<RecordId> {
         let state = self.state.lock();
         let records = state.operations.iter().map(|operation| &operation.record);

@@ -1,4 +1,4 @@
-//! Clients: what they draw, how it becomes HTTP, and what the answers mean.
+//! Simulated clients, which generate operations, send them over HTTP and interpret the responses.
 
 mod answers;
 mod batches;

@@ -1,5 +1,5 @@
-//! Sending a request, and under an idempotency key again: until something was decided, through crashes of its region, and also
-//! when it was answered already.
+//! Sends requests and retries those with an idempotency key. Retries continue across crashes until
+//! the outcome is definite. Some completed requests are also replayed.
 
 use std::time::Duration;
 
@@ -14,14 +14,14 @@ use super::{answers, requests};
 use crate::evidence::{Action, OperationId, Outcome};
 use crate::world::Called;
 
-/// A region that was ended is back within seconds; a client does not try for ever.
+/// Maximum attempts per request. A crashed region restarts within seconds.
 const ATTEMPTS_MAX: u32 = 12;
-/// Between two attempts, at most.
+/// Maximum delay between attempts.
 const PAUSE_MAX: Duration = Duration::from_millis(800);
 
-/// One request as it is sent, again and again if need be.
+/// A request and the parameters needed to send or retry it.
 pub struct Sending {
-    /// The idempotency key; without it the request is sent once.
+    /// The idempotency key. Requests without a key are not retried.
     pub key: Option<String>,
     pub region: RegionId,
     pub ask: Ask,
@@ -30,7 +30,8 @@ pub struct Sending {
 }
 
 impl Client {
-    /// Sends a request, with a key until something was decided. The error says how an answer breaks the contract.
+    /// Sends a request and, if it has an idempotency key, retries until the outcome is definite or
+    /// the attempts run out. The error describes a violation of the API contract.
     pub(super) async fn send_until_decided(
         &self,
         sending: &Sending,
@@ -52,13 +53,14 @@ impl Client {
             }
         }
         if may_be_made && !is_decided(&outcomes) {
-            // That the last attempt was refused says nothing about those before it.
+            // An earlier attempt may have been applied even though the last attempt was rejected.
             outcomes.fill(Outcome::Unknown { status: None });
         }
         Ok(outcomes)
     }
 
-    /// Sends a request again that was answered: it must be told the same, and do nothing.
+    /// Occasionally replays a completed request, which must return the same outcome and have no
+    /// effect.
     pub(super) async fn repeat_for_nothing(
         &self,
         sending: &Sending,
@@ -160,11 +162,11 @@ fn is_unknown(outcomes: &[Outcome]) -> bool {
     matches!(outcomes.first(), Some(Outcome::Unknown { .. }))
 }
 
-/// Whether the store has decided: done, or refused for what it holds.
+/// Returns whether the outcome is definite: a success, or a rejection based on stored data.
 fn is_decided(outcomes: &[Outcome]) -> bool {
     match outcomes.first() {
         Some(Outcome::Done(_)) => true,
-        // What is remembered: that the request cannot be met here and now (400) is not.
+        // Only these rejections are stored under the idempotency key. A 400 is not.
         Some(Outcome::Refused { status, .. }) => matches!(status, 409 | 412 | 424),
         _ => false,
     }

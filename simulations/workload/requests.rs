@@ -1,4 +1,4 @@
-//! Actions as HTTP requests, by the contract.
+//! Builds the HTTP requests for workload actions.
 
 use atoll::model::ids::{Namespace, RegionId};
 use atoll::model::record::RecordId;
@@ -11,16 +11,16 @@ use serde_json::{Map, Value, json};
 use super::{HOMED, KEPT};
 use crate::evidence::{Action, Condition};
 
-/// What a request says in its headers, beyond its action.
+/// Optional request headers.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct Wishes<'a> {
-    /// `Atoll-Consistency`.
+    /// Value of the `Atoll-Consistency` header.
     pub level: Option<&'a str>,
-    /// `Atoll-Session`.
+    /// Value of the `Atoll-Session` header.
     pub token: Option<&'a str>,
 }
 
-/// The request of an action.
+/// Builds the request for a single action.
 pub fn request(record: &RecordId, action: &Action, wishes: Wishes<'_>) -> Request<Body> {
     let path = path_of(record);
     let part = |name: &str| format!("{path}/{}", encoded(name));
@@ -31,7 +31,7 @@ pub fn request(record: &RecordId, action: &Action, wishes: Wishes<'_>) -> Reques
         Action::Members | Action::Fields => (Method::GET, format!("{path}?limit=1000"), Body::empty()),
         Action::Contains { member } => (Method::GET, part(member), Body::empty()),
         Action::Add { delta, .. } => (Method::POST, path, json_body(&json!({"add": delta}))),
-        // One part alone: the calls for it are tried too.
+        // Use the per-member endpoints where possible, so that they are covered too.
         Action::ChangeMembers { add, remove, .. } => match (add.as_slice(), remove.as_slice()) {
             ([member], []) => (Method::PUT, part(member), Body::empty()),
             ([], [member]) => (Method::DELETE, part(member), Body::empty()),
@@ -66,7 +66,7 @@ pub fn request(record: &RecordId, action: &Action, wishes: Wishes<'_>) -> Reques
     request.body(body).expect("all request parts are encoded")
 }
 
-/// The request of a batch.
+/// Builds a batch request.
 pub fn batch(parts: &[(RecordId, Action)], wishes: Wishes<'_>) -> Request<Body> {
     let operations = parts.iter().map(|(record, action)| operation(record, action));
     let operations: Vec<Value> = operations.collect();
@@ -100,7 +100,7 @@ fn operation(record: &RecordId, action: &Action) -> Value {
     operation
 }
 
-/// Lists the registers whose keys begin like that.
+/// Builds a request that lists the registers whose keys start with `prefix`.
 pub fn list(namespace: &str, prefix: &str) -> Request<Body> {
     let prefix = encoded(prefix);
     get(
@@ -109,7 +109,7 @@ pub fn list(namespace: &str, prefix: &str) -> Request<Body> {
     )
 }
 
-/// Reads a register at home.
+/// Builds a `strong` read, which the home region serves.
 pub fn read_at_home() -> Request<Body> {
     let level = Some("strong");
     get(
@@ -118,7 +118,7 @@ pub fn read_at_home() -> Request<Body> {
     )
 }
 
-/// Reads a register as the asked node has it.
+/// Builds an `eventual` read, which returns the receiving node's view.
 pub fn read_from_node() -> Request<Body> {
     let level = Some("eventual");
     get(
@@ -127,7 +127,7 @@ pub fn read_from_node() -> Request<Body> {
     )
 }
 
-/// Configures a namespace. `mode` is that of the contract.
+/// Builds a request that configures a namespace. `mode` is sent as the API field of that name.
 pub fn configure(
     namespace: &Namespace,
     policy: &str,

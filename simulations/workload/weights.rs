@@ -1,19 +1,19 @@
-//! How much of what clients do: drawn for each run, since operations that are always there hide each other's bugs (swarm
-//! testing: Groce et al. 2012).
+//! Workload parameters. They vary per run, because operations that are always enabled mask each
+//! other's bugs (swarm testing, Groce et al. 2012).
 
 use std::time::Duration;
 
 use crate::dice::Dice;
 
-/// How often each operation is drawn, relative to the others.
+/// Client settings and the relative weight of each kind of operation.
 #[derive(Debug, Clone, Default)]
 pub struct Workload {
     pub clients: u16,
-    /// Records of each type that they share: few, so that they meet.
+    /// Number of shared records of each type. Small values cause conflicts.
     pub keys: u64,
-    /// Length of what is put into registers, at least.
+    /// Minimum size of register values.
     pub value_bytes: usize,
-    /// Between two operations of a client.
+    /// Approximate delay between one client's operations.
     pub think: Duration,
     pub registers: u64,
     pub conditions: u64,
@@ -21,40 +21,45 @@ pub struct Workload {
     pub sets: u64,
     pub maps: u64,
     pub siblings: u64,
-    /// Registers of a namespace with a home region, at `strong`.
+    /// Weight of `strong` register operations in the namespace with a home region.
     pub strong: u64,
-    /// All writes of that namespace are made by its home, whatever their level.
+    /// Whether the home region executes all writes to its namespace, at any consistency level.
     pub home_writes: bool,
-    /// Regions have one node each, so that what one node shows is what its region shows.
+    /// Whether each region has a single node, so that node and region views are identical.
     pub is_alone: bool,
-    /// How often its home is moved, in ten seconds; 0 is never.
+    /// Home region moves per ten seconds. Zero disables them.
     pub hand_overs: u64,
-    /// Of a hundred old homes so many crash while they hand over, if they begin to in time.
+    /// Percentage of handovers during which the old home region crashes, provided that they start
+    /// in time.
     pub home_crash_percent: u64,
-    /// Several writes to records with a common tag, all or none.
+    /// Weight of atomic batches on records that share a hash tag.
     pub batches: u64,
-    /// Of a hundred writes so many have an idempotency key, and are repeated until something was decided, or for nothing.
+    /// Percentage of writes with an idempotency key. These writes are retried and sometimes
+    /// replayed.
     pub keyed_percent: u64,
-    /// Of a hundred writes to a set or counter so many are of one member, or of the counter, on a condition.
+    /// Percentage of set and counter writes that are conditional. Conditional set writes target one
+    /// member.
     pub conditional_percent: u64,
-    /// Of a hundred operations so many are reads.
+    /// Percentage of operations that are reads.
     pub reads_percent: u64,
-    /// Of a hundred operations so many are deletes.
+    /// Percentage of writes that are deletes.
     pub deletes_percent: u64,
-    /// Of a hundred requests so many hang up early.
+    /// Percentage of requests whose client disconnects early.
     pub impatient_percent: u64,
-    /// Of a hundred operations so many ask for `global_quorum`.
+    /// Percentage of operations that use `global_quorum`.
     pub majority_percent: u64,
-    /// Clients carry session tokens, also to other regions.
+    /// Whether clients send session tokens, including across regions.
     pub tokens: bool,
-    /// Siblings are now and then written with a value that others write, too: who has no logs cannot tell these apart.
+    /// Whether siblings sometimes have identical values, which cannot be distinguished without the
+    /// logs.
     pub equal_values: bool,
-    /// Of a hundred operations so many go to another region than the one before.
+    /// Percentage of operations before which the client switches to a random region.
     pub roaming_percent: u64,
 }
 
 impl Workload {
-    /// The workload of a seed. What came later is drawn from dice of its own, so that seeds keep the mixes they had.
+    /// Generates a workload. Newer parameters use a separate random stream so that existing seeds
+    /// keep their values.
     pub fn draw(dice: &Dice, later: &Dice) -> Self {
         let mut workload = Self {
             registers: dice.sometimes(70, 4),
@@ -87,8 +92,9 @@ impl Workload {
         workload.home_writes = later.percent(30);
         workload.hand_overs = *later.pick(&[0, 2, 5, 20]);
         if workload.strong > 0 && workload.hand_overs > 0 && later.percent(50) {
-            // Most of what goes on, by clients who have seen other regions: a home is seldom in the middle of something
-            // when it is moved, and waiting for what a session has seen is the longest that it can be.
+            // Handovers rarely overlap with a request. To make that more likely, favor home-region
+            // operations from roaming clients, since requests that wait for a session token stay in
+            // flight the longest.
             workload.strong = 4 * workload.total();
             workload.hand_overs = 20;
             workload.tokens = true;

@@ -1,4 +1,5 @@
-//! One boot of a node's process from inside: the real composition on simulated ports.
+//! The main task of a simulated process, which runs the production node assembly on simulated
+//! ports.
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
@@ -39,20 +40,22 @@ use super::time::{self, ProcessClock};
 use crate::evidence::Moment;
 use crate::objects::{Asked, Told};
 
-/// Answers that a process owes, in the order of their requests. Kept outside of its runtime, which drops its tasks in no
-/// order that could be repeated: clients must hear of a crash in the same order in every run.
+/// Reply channels of in-flight requests, in arrival order.
+///
+/// They are stored outside the runtime because it drops tasks in a nondeterministic order. Clients
+/// must observe a crash in the same order in every run.
 pub type Owed = Arc<Mutex<BTreeMap<u64, oneshot::Sender<Reply>>>>;
 
-/// What a process begins with.
+/// The initial state of a process.
 pub struct Boot {
-    /// As it was then.
+    /// The machine's state at boot time.
     pub machine: Machine,
     pub booted: Moment,
     pub entropy: Arc<dyn Entropy>,
     pub shown: Arc<Mutex<Shown>>,
 }
 
-/// What clients reach: the HTTP surface, and behind it the region for what has no protocol.
+/// The client-facing service. Passes direct requests to the region and all others to the HTTP API.
 #[derive(Clone)]
 struct Front {
     surface: Surface,
@@ -91,7 +94,7 @@ impl Service<Request<Body>> for Front {
     }
 }
 
-/// The parts of a node, and what cuts them off from the disk when others take their place.
+/// A node's components, and the fence that blocks their disk writes once they are replaced.
 struct Parts {
     assembly: Assembly,
     fence: Arc<Fence>,
@@ -108,7 +111,7 @@ impl Boot {
         let committer = Arc::new(SimCommitter::new(Arc::clone(&self.machine.disk)));
         let begun = tokio::select! {
             biased;
-            // One that waits for its region is asked to stop.
+            // Allow a node to be stopped while it waits to join its region.
             _ = &mut stopping, if self.machine.may_change => return self.end(Ended::Stopped).await,
             begun = self.begin(&committer) => begun,
         };
@@ -129,7 +132,7 @@ impl Boot {
                     break;
                 }
                 Some(cluster) = wanted.recv() => {
-                    // It may have been told twice.
+                    // The same configuration may be delivered twice.
                     if Arc::ptr_eq(&cluster, &self.cluster()) || !self.may_go_over_to(&cluster) {
                         continue;
                     }
@@ -175,7 +178,7 @@ impl Boot {
         Arc::clone(&self.shown.lock().cluster)
     }
 
-    /// As a node does it that is told to read its configuration again.
+    /// Validates a new configuration in the same way as a real reload.
     fn may_go_over_to(&self, cluster: &ClusterConfig) -> bool {
         let members = stored_members(self.machine.disk.contents(), REGION_GROUP);
         let members = members.map(|stored| stored.nodes).unwrap_or_default();
@@ -192,7 +195,7 @@ impl Boot {
         may.is_ok()
     }
 
-    /// Makes the parts anew, as [`atoll::node::Node::reload`] does.
+    /// Rebuilds the components, as [`atoll::node::Node::reload`] does.
     async fn go_over_to(
         &self,
         cluster: Arc<ClusterConfig>,
@@ -316,7 +319,7 @@ async fn serve(
             };
             tokio::select! {
                 biased;
-                // The client has hung up: the handler ends wherever it is.
+                // The client disconnected, so cancel the handler.
                 _ = hung_up => drop(owed.lock().remove(&number)),
                 response = answered => {
                     let reply = owed.lock().remove(&number);

@@ -1,4 +1,5 @@
-//! A bug of a partition, as far as anybody can see: its actor panics in the middle of its work. Nothing else here talks to partitions.
+//! Simulates a bug by making a partition actor panic while it handles a message. No other
+//! simulation code sends messages to partitions directly.
 
 use std::sync::Arc;
 
@@ -13,10 +14,10 @@ use atoll::wire::messages::RewindReason;
 /// The partitions of a node.
 pub type Partitions = Arc<[PartitionHandle]>;
 
-/// What such a panic says; others are bugs indeed.
+/// Message of an injected panic. Any other panic is a real bug.
 pub const DELIBERATE: &str = "deliberate: injected partition panic";
 
-/// Panics when it is told anything.
+/// A receipt handler that panics on every call.
 struct Fatal;
 
 impl Receipts for Fatal {
@@ -35,13 +36,14 @@ impl Receipts for Fatal {
     }
 }
 
-/// Breaks a partition down when it comes to this: it is offered what it must refuse, and telling so panics.
+/// Makes a partition actor panic by offering it an invalid commit. The panic occurs when the actor
+/// reports the rejection.
 pub fn break_down(handle: &PartitionHandle, region: RegionId) {
     let namespace: Namespace = "nowhere".parse().expect("a valid name");
     let key = Key::new("k").expect("a valid key");
     let record = RecordId::new(namespace, RecordType::Set, key);
     let commit = Commit {
-        // A later incarnation of this very region, of which it would know.
+        // A future incarnation of the local region is never a valid origin.
         origin: ReplicaId {
             region,
             incarnation: Incarnation(u32::MAX),

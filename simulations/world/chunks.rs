@@ -1,5 +1,5 @@
-//! The chunks of a node: those in memory, with puts that take as long as other writes. A crash in the middle of a put leaves nothing of the chunk, or
-//! all of it though nobody was told.
+//! An in-memory chunk store with simulated write latency. A crash during a put either loses the
+//! whole chunk or stores it without an acknowledgment.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -16,7 +16,7 @@ use super::disk::SimDisk;
 use super::process::Machine;
 use super::recorder::Recorder;
 
-/// The chunks of one boot of a process.
+/// The chunk store of one process.
 pub struct SimChunks {
     memory: MemoryChunks,
     disk: Arc<SimDisk>,
@@ -24,7 +24,7 @@ pub struct SimChunks {
 }
 
 impl SimChunks {
-    /// Opens what the disk of a machine has.
+    /// Opens the chunk store on a machine's disk.
     pub fn open(machine: &Machine, clock: Arc<dyn Clock>) -> Self {
         Self {
             memory: MemoryChunks::open(machine.disk.chunks(), clock),

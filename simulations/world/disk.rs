@@ -1,5 +1,7 @@
-//! A node's disk: the in-memory store, with writes that take time, stall, fail, find no room, and are cut in the middle
-//! by a crash. What a write of unknown outcome has left is known to the recorder when the store knows it.
+//! A simulated disk backed by the in-memory store.
+//!
+//! Writes take time and can stall, fail, run out of space or be torn by a crash. A write with an
+//! unknown outcome is reported to the recorder when it becomes visible in the store.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -25,39 +27,39 @@ use super::time;
 use crate::dice::Dice;
 use crate::evidence::Moment;
 
-/// In the keys of rows that nobody has written.
+/// Marker in the keys of injected stray rows.
 const STRAY: &str = "stray-";
 
-/// How long writes take.
+/// Disk latencies.
 #[derive(Debug, Clone, Copy)]
 pub struct DiskSpeed {
-    /// Up to so long until the bytes are with the disk.
+    /// Maximum latency of a write, excluding the sync.
     pub write: Duration,
-    /// Up to so long until it says that they are safe.
+    /// Maximum latency of a sync.
     pub sync: Duration,
 }
 
 #[derive(Default)]
 struct State {
-    /// What was handed to the disk and is not safe.
+    /// The write that is currently being synced.
     unsynced: Option<Vec<WriteSet>>,
-    /// Writes since the last synced one, in order: readable, and safe with the next synced one. Those that the recorder knows of
-    /// are empty.
+    /// Writes since the last sync, in order. They are readable and become durable with the next
+    /// sync. Writes already reported to the recorder are stored as empty placeholders.
     deferred: Vec<Vec<WriteSet>>,
-    /// A write failed whose bytes had landed: they are there once the store was reopened.
+    /// A failed write that did reach the disk. It becomes visible when the store is reopened.
     landed: Option<Vec<WriteSet>>,
     stalled_until: Moment,
     failure: Option<FailedWrite>,
     generation_seen: u64,
-    /// Rows that were put there by faults.
+    /// Number of stray rows injected.
     stray_rows: u64,
-    /// Those of them that have gone since the process has started.
+    /// Number of stray rows removed since the process started.
     stray_rows_removed: u64,
-    /// Keys of those whose next removal is lost, though the disk says that it was written.
+    /// Keys of stray rows whose next deletion is acknowledged but silently lost.
     stuck_rows: BTreeSet<Vec<u8>>,
 }
 
-/// A node's disk; it outlives the processes.
+/// A node's disk, which persists across restarts.
 pub struct SimDisk {
     site: Site,
     memory: MemoryStore,
@@ -68,21 +70,21 @@ pub struct SimDisk {
     recorder: Recorder,
 }
 
-/// What a crash has left of the write that was under way.
+/// The effect of a crash on the in-flight write.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Leftover {
-    /// There was none.
+    /// No write was in flight.
     None,
-    /// Nothing of it.
+    /// The write was lost.
     Nothing,
-    /// A part: its checksum is wrong, and it is dropped when the store is opened.
+    /// The write was partial. It fails its checksum and is discarded when the store is opened.
     Torn,
-    /// All of it, though nobody was told.
+    /// The write was persisted but not acknowledged.
     All,
 }
 
 impl SimDisk {
-    /// An empty disk.
+    /// Creates an empty disk.
     pub fn new(site: Site, speed: DiskSpeed, dice: Dice, recorder: Recorder) -> Self {
         Self {
             site,
@@ -95,17 +97,17 @@ impl SimDisk {
         }
     }
 
-    /// What is on it, read without any process.
+    /// Returns the underlying store, for access from outside a process.
     pub fn contents(&self) -> &MemoryStore {
         &self.memory
     }
 
-    /// What it has of the bytes of objects.
+    /// Returns the stored object chunks.
     pub fn chunks(&self) -> Arc<ChunkMemory> {
         Arc::clone(&self.chunks)
     }
 
-    /// All keys and values of a family.
+    /// Returns all keys and values in a column family.
     pub fn all(&self, family: Family) -> Vec<(Bytes, Bytes)> {
         let view = self.memory.view();
         let page = view.and_then(|view| view.page(family, b"", &[0xff; 64], usize::MAX));
@@ -123,19 +125,21 @@ impl SimDisk {
         image
     }
 
-    /// Whether bytes are on their way that are not safe.
+    /// Returns whether a sync is in progress.
     pub fn is_writing(&self) -> bool {
         self.state.lock().unsynced.is_some()
     }
 
-    /// Whether there is room.
+    /// Sets whether the disk is out of space.
     pub fn set_full(&self, is_full: bool) {
         self.memory.set_full(is_full);
         self.chunks.set_full(is_full);
     }
 
-    /// A fault puts a row there that nobody has written: a copy of another one, which the digest of its partition knows of or not. The
-    /// first removal of one that `is_stuck` has no effect. No process may run.
+    /// Injects a stray row by copying an existing row to a new key. The node must be down.
+    ///
+    /// If `is_in_digest` is set, the partition digest includes the row. If `is_stuck` is set, the
+    /// first deletion of the row has no effect.
     pub fn add_stray_row(&self, is_in_digest: bool, is_stuck: bool) {
         let rows = self.all(Family::Rows);
         let is_register = |key: &RowKey| {
@@ -148,7 +152,8 @@ impl SimDisk {
         });
         let Some((like, row)) = found else { return };
         let (partition, mut id) = (like.partition, like.row);
-        // With the same tag, so that it stays in its partition. No other region has the same, or most would.
+        // Reuse the hash tag to stay in the same partition. Make the key unique to this node, so
+        // that a majority never has the same stray row.
         let tag = hashed_part(id.record.key.as_str());
         let number = {
             let mut state = self.state.lock();
@@ -169,7 +174,7 @@ impl SimDisk {
             let sum = before.unwrap_or_default().0.wrapping_add(hasher.row(&key, row).0);
             set.put(Family::Meta, &digest, &encode_sum(DigestSum(sum)));
         }
-        // A full disk takes no faults either.
+        // The injection fails if the disk is full.
         if self.memory.write(&[set], Durability::Synced).is_ok() {
             self.recorder
                 .event(format_args!("injected a stray row on {}", self.site));
@@ -178,12 +183,13 @@ impl SimDisk {
         }
     }
 
-    /// How many rows that nobody has written have really gone since the process has started.
+    /// Returns the number of stray rows actually removed since the process started.
     pub fn stray_rows_removed(&self) -> u64 {
         self.state.lock().stray_rows_removed
     }
 
-    /// What the disk makes of a write, if that removes a row that nobody has written.
+    /// Counts deletions of stray rows and returns the write without the deletions of stuck rows.
+    /// Returns `None` if the write deletes no stray row.
     fn removing_stray_rows(&self, sets: &[WriteSet]) -> Option<WriteSet> {
         let is_stray = |family: Family, key: &[u8]| {
             family == Family::Rows && key.windows(STRAY.len()).any(|part| part == STRAY.as_bytes())
@@ -207,21 +213,21 @@ impl SimDisk {
         Some(set)
     }
 
-    /// Nothing is written until then.
+    /// Blocks writes until `moment`.
     pub fn stall_until(&self, moment: Moment) {
         let mut state = self.state.lock();
         state.stalled_until = state.stalled_until.max(moment);
     }
 
-    /// The next write fails, and leaves its bytes or not.
+    /// Makes the next write fail. `outcome` determines whether its data reaches the disk.
     pub fn fail_next_write(&self, outcome: FailedWrite) {
-        // It stays armed while writes are refused for another reason.
+        // The fault stays armed while writes are rejected for other reasons.
         self.state.lock().failure = Some(outcome);
         self.memory.fail_next_writes(1, outcome);
     }
 
-    /// The process is gone: what was under way is there, or in part, or not. Of what was deferred, so much of the front is
-    /// there as chance will have it.
+    /// Simulates a power loss. The in-flight write is persisted, torn or lost, and a random prefix
+    /// of the deferred writes survives.
     pub fn crash(&self) -> Leftover {
         let (unsynced, landed, deferred) = {
             let mut state = self.state.lock();
@@ -230,14 +236,15 @@ impl SimDisk {
             (state.unsynced.take(), state.landed.take(), deferred)
         };
         let draw = unsynced.as_ref().map(|_| self.dice.below(3));
-        // The log keeps the order: what came later is there only if all before it is.
+        // The write-ahead log is ordered, so a write survives only if all earlier writes do.
         let keeps_all = landed.is_some() || draw.is_some_and(|draw| draw > 1);
         let kept = if keeps_all || deferred.is_empty() {
             deferred.len()
         } else {
             self.dice.index(deferred.len() + 1)
         };
-        // A write that has failed and landed is found when the log is replayed. It counts as deferred there.
+        // Log replay recovers a failed write that reached the disk. The memory store counts that
+        // write as deferred.
         self.memory.crash(kept + usize::from(landed.is_some()));
         self.state.lock().generation_seen = self.memory.generation();
         for sets in deferred[..kept].iter().chain(&landed) {
@@ -249,7 +256,7 @@ impl SimDisk {
         match draw {
             0 => Leftover::Nothing,
             1 => Leftover::Torn,
-            // The disk was not full when it took the bytes.
+            // The write only survives if the disk had space for it.
             _ if self.memory.write(&sets, Durability::Synced).is_ok() => {
                 self.recorder.durable(self.site, &sets);
                 Leftover::All
@@ -258,7 +265,8 @@ impl SimDisk {
         }
     }
 
-    /// What was deferred and what has landed become safe and known when the store was reopened.
+    /// If the store was reopened, reports deferred writes and any persisted failed write as
+    /// durable.
     fn note_reopened(&self) {
         let generation = self.memory.generation();
         let safe = {
@@ -276,14 +284,14 @@ impl SimDisk {
         }
     }
 
-    /// A write returned: it is safe with all that were deferred before it, or is deferred as well.
+    /// Tracks a successful write. A synced write also makes all earlier deferred writes durable.
     fn note_written(&self, sets: &[WriteSet], durability: Durability) {
         if durability == Durability::Deferred && self.site.is_alone {
             self.state.lock().deferred.push(sets.to_vec());
             return;
         }
         if durability == Durability::Deferred {
-            // Safe already, as the raft entry that it comes from.
+            // The write is already durable through its Raft entry.
             self.state.lock().deferred.push(Vec::new());
         } else {
             let deferred = std::mem::take(&mut self.state.lock().deferred);
@@ -301,7 +309,7 @@ impl SimDisk {
         }
     }
 
-    /// Waits until the bytes of a file are safe.
+    /// Simulates the latency of writing and syncing a file.
     pub async fn sync_file(&self) {
         self.wait_while_stalled().await;
         let time = self.dice.up_to(self.speed.write) + self.dice.up_to(self.speed.sync);
@@ -383,7 +391,8 @@ impl Store for SimDisk {
     }
 }
 
-/// The committer of one boot of a process: the real queue and groups, on the simulated disk's time.
+/// The committer of one process. Uses the production group commit queue with simulated disk
+/// latency.
 pub struct SimCommitter {
     queue: CommitQueue,
     arrived: Notify,
@@ -391,7 +400,7 @@ pub struct SimCommitter {
 }
 
 impl SimCommitter {
-    /// A committer on a disk; somebody must [`run`](Self::run) it.
+    /// Creates a committer. The caller must spawn [`run`](Self::run).
     pub fn new(disk: Arc<SimDisk>) -> Self {
         Self {
             queue: CommitQueue::default(),
@@ -400,7 +409,7 @@ impl SimCommitter {
         }
     }
 
-    /// Writes what comes, for ever.
+    /// Writes queued batches. Never returns.
     pub async fn run(self: Arc<Self>) {
         let disk = self.disk.as_ref();
         loop {
@@ -410,7 +419,7 @@ impl SimCommitter {
             };
             disk.write_slowly(batch.sets(), batch.durability()).await;
             let result = batch.write(disk);
-            // Safe, and nobody has been told: a crash may fall in between.
+            // Leave a window for a crash between the write and its acknowledgment.
             if disk.dice.percent(10) {
                 tokio::time::sleep(disk.dice.up_to(disk.speed.sync)).await;
             }

@@ -1,4 +1,5 @@
-//! How somebody outside reaches the regions: at one node of each, until that does not answer, or now and then at another.
+//! Routes client requests to nodes. A client sticks to one node per region, and switches when that
+//! node does not respond or occasionally at random.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -16,49 +17,49 @@ use super::time;
 use crate::dice::Dice;
 use crate::evidence::Moment;
 
-/// How often a client goes to another node of a region, of a hundred requests.
+/// Percentage of requests for which the client switches to another node in the region.
 const ELSEWHERE_PERCENT: u64 = 5;
 
-/// What a client gets back: when it arrives, and what.
+/// A response and its arrival time at the client.
 pub type Reply = (Moment, Response<Bytes>);
 
-/// A request on its way to a node.
+/// A request in flight to a node.
 pub struct Incoming {
-    /// When it arrives.
+    /// Arrival time at the node.
     pub due: Moment,
     pub request: Request<Body>,
-    /// How long the answer takes.
+    /// Network latency of the response.
     pub back: Duration,
     pub reply: oneshot::Sender<Reply>,
-    /// Ends when the client hangs up.
+    /// Resolves when the client disconnects.
     pub hung_up: oneshot::Receiver<()>,
 }
 
-/// Where requests may go.
+/// The endpoints available to clients.
 #[derive(Default)]
 pub struct Doors {
-    /// Of the processes that run.
+    /// Request channels of the running processes.
     pub open: BTreeMap<Site, mpsc::UnboundedSender<Incoming>>,
-    /// The nodes that clients know.
+    /// The nodes in the clients' endpoint list.
     pub listed: BTreeSet<Site>,
 }
 
-/// A way to the regions. Clones share its habits.
+/// A client's handle for sending requests. Clones share the same node affinity.
 #[derive(Clone)]
 pub struct Gateway {
     doors: Arc<Mutex<Doors>>,
     habits: Arc<Mutex<Habits>>,
 }
 
-/// To which nodes somebody goes.
+/// A client's preferred nodes.
 struct Habits {
     dice: Dice,
-    /// In the order in which they are tried.
+    /// The nodes of each region, in order of preference.
     nodes: BTreeMap<RegionId, Vec<Site>>,
 }
 
 impl Habits {
-    /// The nodes of a region that are known.
+    /// Returns the listed nodes of `region` in order of preference.
     fn order(&mut self, region: RegionId, listed: &BTreeSet<Site>) -> Vec<Site> {
         let Some(nodes) = self.nodes.get_mut(&region) else {
             return Vec::new();
@@ -70,7 +71,7 @@ impl Habits {
         known.copied().collect()
     }
 
-    /// One did not answer: the next time another one is asked first.
+    /// Demotes an unresponsive node so that the next request tries another node first.
     fn leave(&mut self, site: Site, listed: &BTreeSet<Site>) {
         if let Some(nodes) = self.nodes.get_mut(&site.region)
             && let Some(first) = nodes.iter().position(|node| listed.contains(node))
@@ -81,13 +82,13 @@ impl Habits {
     }
 }
 
-/// What became of a request.
+/// The result of sending a request.
 #[derive(Debug)]
 pub enum Called {
     Answered(Response<Bytes>),
-    /// Nobody listens there: it was not taken.
+    /// No node was listening, so the request was not delivered.
     NotTaken,
-    /// No answer came in time, or the connection broke.
+    /// The request timed out or the connection broke.
     Lost,
 }
 
@@ -105,7 +106,8 @@ impl Gateway {
         Self { doors, habits }
     }
 
-    /// Sends a request from inside a process of clients, and waits for the answer as long as `timeout` lasts.
+    /// Sends a request to `region` and waits up to `timeout` for the response. Must be called from
+    /// the client runtime.
     pub async fn call(
         &self,
         region: RegionId,
@@ -117,7 +119,7 @@ impl Gateway {
         self.call_one_of(&order, request, delay, timeout).await
     }
 
-    /// Sends a request to the first of some nodes that listens.
+    /// Sends a request to the first node in `order` that is listening.
     pub async fn call_one_of(
         &self,
         order: &[Site],
@@ -150,7 +152,7 @@ impl Gateway {
         Called::Lost
     }
 
-    /// The first that takes it.
+    /// Delivers a request to the first listening node and returns that node.
     fn knock(&self, order: &[Site], mut incoming: Incoming) -> Option<Site> {
         let doors = self.doors.lock();
         for site in order {

@@ -1,5 +1,5 @@
-//! What the machines of a world are to their regions, which configuration each has, and what their disks say of the members
-//! of groups.
+//! Membership status and configuration of the simulated machines, and access to the Raft membership
+//! stored on their disks.
 
 use std::sync::Arc;
 
@@ -16,16 +16,16 @@ use super::disk::SimDisk;
 use super::site::Site;
 use crate::dice::Dice;
 
-/// What a machine is to its region, as whoever runs it sees it.
+/// A machine's membership status from the operator's point of view.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Membership {
-    /// Nobody uses it.
+    /// Not in use.
     Spare,
-    /// It runs, and is to be added.
+    /// Running and waiting to be added.
     Joining,
-    /// The region has it, or is to have it.
+    /// A member, or in the process of being added.
     Member,
-    /// It was removed, or is to be, and still runs.
+    /// Removed or being removed, but still running.
     Removed,
 }
 
@@ -42,22 +42,22 @@ impl World {
         wanted.map(|(site, _)| *site).collect()
     }
 
-    /// All nodes that somebody runs.
+    /// Returns all nodes except spares.
     pub fn sites(&self) -> Vec<Site> {
         self.sites_where(|_, membership| membership != Membership::Spare)
     }
 
-    /// The nodes of a region that somebody runs.
+    /// Returns the nodes of `region`, except spares.
     pub fn sites_of(&self, region: RegionId) -> Vec<Site> {
         self.sites_where(|site, membership| site.region == region && membership != Membership::Spare)
     }
 
-    /// The nodes that take part in a region, or are to.
+    /// Returns the members of `region`, including nodes that are being added.
     pub fn members_of(&self, region: RegionId) -> Vec<Site> {
         self.sites_where(|site, membership| site.region == region && membership == Membership::Member)
     }
 
-    /// The machines of a region, used or not.
+    /// Returns all machines of `region`, including spares.
     pub fn machines_of(&self, region: RegionId) -> Vec<Site> {
         self.sites_where(|site, _| site.region == region)
     }
@@ -66,12 +66,11 @@ impl World {
         self.node(site).membership
     }
 
-    /// Whoever runs it sees it so from now on.
     pub fn set_membership(&mut self, site: Site, membership: Membership) {
         self.node_mut(site).membership = membership;
     }
 
-    /// Clients know a node from now on, or not any more.
+    /// Adds a node to the clients' endpoint list, or removes it.
     pub fn list(&self, site: Site, is_listed: bool) {
         let mut doors = self.doors.lock();
         if is_listed {
@@ -81,17 +80,17 @@ impl World {
         }
     }
 
-    /// Something has befallen a node of a region.
+    /// Counts a fault on a node in `region`.
     pub fn note_fault(&mut self, region: RegionId) {
         *self.faults.entry(region).or_default() += 1;
     }
 
-    /// How much has befallen the nodes of a region.
+    /// Returns the number of faults counted in `region`.
     pub fn faults_in(&self, region: RegionId) -> u64 {
         self.faults.get(&region).copied().unwrap_or(0)
     }
 
-    /// Puts a configuration onto a machine. A process that serves is told to go over to it.
+    /// Installs a configuration on a machine, and triggers a reload if its process is serving.
     pub fn configure(&mut self, site: Site, cluster: &Arc<ClusterConfig>) {
         let is_told = self.serves(site) && !self.is_stopping(site);
         let node = self.node_mut(site);
@@ -101,12 +100,15 @@ impl World {
         }
     }
 
-    /// The configuration that the process of a node runs with, if it has one.
+    /// Returns the configuration that a node is running with, or `None` if the node is down.
     pub fn configuration(&self, site: Site) -> Option<Arc<ClusterConfig>> {
         self.seen(site, |shown| Arc::clone(&shown.cluster))
     }
 
-    /// A machine gets a new disk, with nothing on it. It must not run.
+    /// Replaces a machine's disk with an empty disk.
+    ///
+    /// # Panics
+    /// Panics if the node is running.
     pub fn replace_disk(&mut self, site: Site) {
         assert!(!self.is_up(site), "cannot replace the disk of a running machine");
         self.disks_replaced += 1;
@@ -128,7 +130,7 @@ impl World {
         restored.expect("a new disk has no faults");
     }
 
-    /// The member that a node is by its disk; none where that is empty.
+    /// Returns the member ID stored on a node's disk, or `None` if the disk is empty.
     pub fn member(&self, site: Site) -> Option<MemberId> {
         let disk = self.machine(site).disk.contents();
         let identity: Identity = serde_json::from_slice(&disk.get(Family::Meta, IDENTITY_KEY).ok()??).ok()?;
@@ -138,14 +140,14 @@ impl World {
         })
     }
 
-    /// The incarnations of all disks that a machine has had.
+    /// Returns the incarnations of a machine's current and previous disks.
     pub fn incarnations(&self, site: Site) -> Vec<u64> {
         let present = self.member(site).map(|member| u64::from(member.incarnation.0));
         let lost = self.node(site).lost_incarnations.iter().copied();
         lost.chain(present).collect()
     }
 
-    /// The partitions of the cluster.
+    /// Returns the cluster's partition count.
     pub fn partitions(&self) -> PartitionCount {
         let node = self.nodes.values().next();
         node.expect("the cluster has at least one machine")
@@ -154,13 +156,14 @@ impl World {
             .partitions
     }
 
-    /// How far a node is in a group, by its disk, and who is in it by then; none where it knows nothing of the group.
+    /// Reads a Raft group's applied position and membership from a node's disk. Returns `None` if
+    /// the node has no such state.
     pub fn applied(&self, site: Site, partition: PartitionId) -> Option<StoredApplied> {
         stored_applied(self.machine(site).disk.contents(), partition)
     }
 }
 
-/// Who is in a group by what a store holds.
+/// Reads a Raft group's membership from `store`.
 pub fn stored_members(store: &dyn Store, partition: PartitionId) -> Option<StoredMembers> {
     stored_applied(store, partition).map(|applied| applied.members)
 }

@@ -1,9 +1,10 @@
-//! A whole cluster in one thread: machines with disks and clocks, their processes, the network between them, and clients,
-//! all on one simulated time.
+//! A single-threaded simulation of a whole cluster: machines, disks, clocks, processes, the network
+//! and clients.
 //!
-//! The driver lets every process run for one tick after the other, always in the same order. What goes from one to
-//! another takes a tick at least, so that nobody hears of what is still to come (the lookahead of conservative parallel
-//! simulation: Chandy and Misra 1979). Inside a process tokio's paused clock jumps from timer to timer.
+//! The driver runs each process for one tick at a time, in a fixed order. Messages between
+//! processes take at least one tick, so no process observes a future event (the lookahead of
+//! conservative parallel simulation, Chandy and Misra 1979). Within a process, tokio's paused clock
+//! jumps from timer to timer.
 
 mod boot;
 pub mod breakdown;
@@ -42,30 +43,29 @@ use crate::dice::Dice;
 use crate::evidence::Moment;
 use crate::mix::Mix;
 
-/// A process counts no more reloads.
+/// Number of boot IDs reserved per process, one for each configuration that it loads.
 const RELOADS_MAX: u64 = 1_000;
 
-/// A machine, what runs on it, and what it is to its region.
+/// A machine with its process and membership status.
 struct Node {
     machine: Machine,
     membership: Membership,
     process: Option<Process>,
-    /// The process does not run until then.
     frozen_until: Option<Moment>,
     has_refused_to_start: bool,
-    /// The number of the last boot, counted over all nodes.
+    /// Cluster-wide sequence number of the node's latest boot.
     boot: Option<u64>,
-    /// Those of its lost disks: the second in which each began.
+    /// Incarnations (creation times in seconds) of the node's previous disks.
     lost_incarnations: Vec<u64>,
 }
 
 impl Node {
-    /// The process is gone, and what it wrote last may be.
+    /// Drops the process and simulates a power loss, which may discard its latest writes.
     fn bury(&mut self, doors: &Mutex<Doors>) -> Leftover {
         let Machine { site, fabric, .. } = &self.machine;
         self.frozen_until = None;
         doors.lock().open.remove(site);
-        // Before the runtime: what is dropped with it must not look like an orderly end.
+        // Disconnect first, so that dropping the runtime does not close connections gracefully.
         fabric.crash(*site);
         self.process = None;
         self.machine.lose_power()
@@ -80,19 +80,19 @@ pub struct World {
     clients: Runtime,
     clients_anchor: Anchor,
     doors: Arc<Mutex<Doors>>,
-    /// How many have been given a way to the regions.
+    /// Number of gateways created.
     gateways: Cell<u64>,
     fabric: Fabric,
     seed: u64,
     speed: DiskSpeed,
     boots: u64,
     disks_replaced: u64,
-    /// What has befallen the nodes of each region.
+    /// Number of node faults in each region.
     faults: BTreeMap<RegionId, u64>,
 }
 
 impl World {
-    /// The machines of a mix, without processes yet.
+    /// Creates the machines for `mix` without booting them.
     pub fn new(mix: &Mix, paths: &Paths, events: Events) -> Self {
         time::set_outside(Moment::default());
         let (recorder, seed) = (Recorder::new(events), mix.seed);
@@ -161,12 +161,11 @@ impl World {
         self.nodes.get_mut(&site).expect("every node has a machine")
     }
 
-    /// The true time.
+    /// Returns the true simulated time.
     pub fn now(&self) -> Moment {
         self.now
     }
 
-    /// Who sees everything.
     pub fn recorder(&self) -> &Recorder {
         &self.fabric.recorder
     }
@@ -179,24 +178,24 @@ impl World {
         &self.node(site).machine
     }
 
-    /// What can be seen of a node's process, if it has one.
+    /// Applies a function to a node's process status. Returns `None` if the node is down.
     fn seen<T>(&self, site: Site, look: impl FnOnce(&Shown) -> T) -> Option<T> {
         let process = self.node(site).process.as_ref()?;
         Some(look(&process.shown()))
     }
 
-    /// What the actors of a node share, while a process of it serves.
+    /// Returns a node's shared context, or `None` if the node is not serving.
     pub fn context(&self, site: Site) -> Option<Arc<NodeContext>> {
         let context = |shown: &Shown| Some(Arc::clone(&shown.parts.as_ref()?.0));
         self.seen(site, context).flatten()
     }
 
-    /// Whether a process of a node serves.
     pub fn serves(&self, site: Site) -> bool {
         self.seen(site, |shown| shown.parts.is_some()) == Some(true)
     }
 
-    /// What the actors of each member of a region share; the error is the first that does not serve.
+    /// Returns the context of every member. The error identifies the first member that is not
+    /// serving.
     pub fn members_serving(&self) -> Result<Vec<(Site, Arc<NodeContext>)>, String> {
         let members = self.sites().into_iter();
         let members = members.filter(|site| self.membership(*site) == Membership::Member);
@@ -207,7 +206,7 @@ impl World {
         serving.collect()
     }
 
-    /// The actor of one of a node's partitions fails, if the node is up.
+    /// Makes one of a node's partition actors panic, if the node is serving.
     pub fn break_down(&self, site: Site, partition: u64) {
         let partitions = |shown: &Shown| Some(Arc::clone(&shown.parts.as_ref()?.1));
         if let Some(partitions) = self.seen(site, partitions).flatten() {
@@ -218,35 +217,36 @@ impl World {
         }
     }
 
-    /// Which boot, counted over all nodes, the parts of a node are: a process makes them anew with each configuration.
+    /// Returns a cluster-wide ID for a node's current components. The ID changes with every boot
+    /// and configuration reload.
     pub fn boot_id(&self, site: Site) -> Option<u64> {
         let reloads = self.seen(site, |shown| shown.reloads).unwrap_or(0);
         Some(self.node(site).boot? * RELOADS_MAX + reloads.min(RELOADS_MAX - 1))
     }
 
-    /// A way to the regions for somebody.
+    /// Creates a gateway for a client.
     pub fn gateway(&self) -> Gateway {
         let number = self.gateways.replace(self.gateways.get() + 1);
         let dice = Dice::new(self.seed, &format!("gateway {number}"));
         Gateway::new(Arc::clone(&self.doors), dice, self.nodes.keys().copied())
     }
 
-    /// Adds a client, or any other task of the world outside of the regions.
+    /// Spawns a task on the client runtime, outside all regions.
     pub fn spawn_client(&self, client: impl Future<Output = ()> + Send + 'static) {
         time::within(self.clients_anchor, || drop(self.clients.spawn(client)));
     }
 
-    /// Whether a node has a process.
+    /// Returns whether a node has a process.
     pub fn is_up(&self, site: Site) -> bool {
         self.node(site).process.is_some()
     }
 
-    /// Whether the last process of a node that has ended by itself could not start.
+    /// Returns whether the node's last exit, not counting crashes, was a startup failure.
     pub fn has_refused_to_start(&self, site: Site) -> bool {
         self.node(site).has_refused_to_start
     }
 
-    /// Boots the process of a node, if it has none.
+    /// Boots a node, unless it is already up or is a spare.
     pub fn boot(&mut self, site: Site) {
         if self.is_up(site) || self.membership(site) == Membership::Spare {
             return;
@@ -265,12 +265,14 @@ impl World {
         self.doors.lock().open.insert(site, requests);
     }
 
-    /// Ends the process of a node as kill -9 and a loss of power do, `steps` into the next tick.
+    /// Simulates `kill -9` and a power loss, after running the process for `steps` more scheduler
+    /// steps.
     pub fn crash(&mut self, site: Site, steps: u64) {
         let node = self.node(site);
         let Some(process) = &node.process else { return };
         if node.frozen_until.is_none() {
-            // Until a write is under way, or for a tick: a crash between writes teaches little.
+            // Run for up to one tick until a write is in flight, since crashes between writes
+            // rarely expose bugs.
             let (end, mut until) = (self.now + self.tick, self.now);
             while until < end && !node.machine.disk.is_writing() {
                 until = until + Duration::from_millis(1);
@@ -291,7 +293,7 @@ impl World {
         });
     }
 
-    /// Asks the process of a node to stop in good order.
+    /// Requests a graceful shutdown of a node.
     pub fn stop(&mut self, site: Site) {
         if self.is_up(site) {
             self.recorder()
@@ -301,13 +303,13 @@ impl World {
         }
     }
 
-    /// Whether a process was asked to stop and has not yet.
+    /// Returns whether a node is shutting down.
     pub fn is_stopping(&self, site: Site) -> bool {
         let process = self.node(site).process.as_ref();
         process.is_some_and(Process::is_stopping)
     }
 
-    /// Keeps a process from running until a moment, as SIGSTOP does.
+    /// Suspends a process until `until`, like `SIGSTOP`.
     pub fn freeze(&mut self, site: Site, until: Moment) {
         if self.is_up(site) {
             self.note_fault(site.region);
@@ -317,7 +319,7 @@ impl World {
         }
     }
 
-    /// Everything runs for one tick.
+    /// Advances the simulation by one tick.
     pub fn step(&mut self) {
         let until = self.now + self.tick;
         self.fabric.expire();
@@ -332,10 +334,12 @@ impl World {
             process.run_until(until);
             let ended = process.shown().ended;
             if let Some(ended) = ended {
-                // What could not start has not told whether it has dealt with a torn write: the log still shows it.
+                // A process that failed to start may not have handled the torn write, so the next
+                // boot must see it again.
                 node.machine.has_torn_tail |= ended == Ended::NotStarted && process.begins_anew;
                 node.has_refused_to_start = ended == Ended::NotStarted;
-                // The next process opens the store anew, and finds there what this one could not tell whether it was made.
+                // The next process reopens the store, which resolves any write with an unknown
+                // outcome.
                 node.bury(&self.doors);
             }
         }
@@ -347,7 +351,7 @@ impl World {
 
 impl Drop for World {
     fn drop(&mut self) {
-        // What is dropped with the processes must not look like an orderly end.
+        // Disconnect first, so that dropping the processes does not close connections gracefully.
         for site in self.nodes.keys() {
             self.fabric.crash(*site);
         }

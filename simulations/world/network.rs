@@ -1,6 +1,8 @@
-//! The network between nodes: paths with delay, jitter, loss, duplicates and cuts; connections that die in silence.
-//! Implements the link port as QUIC would look to its users: streams are ordered and reliable among themselves and overtake
-//! each other, lost packets come later, a connection over which nothing was heard ends by itself.
+//! The simulated network, with delay, jitter, loss, duplication, partitions and silent connection
+//! failures.
+//!
+//! Implements the link port with QUIC's semantics: each stream is ordered and reliable, streams can
+//! overtake each other, lost packets are retransmitted, and unresponsive connections time out.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -20,35 +22,35 @@ use super::wire::Wire;
 use crate::dice::Dice;
 use crate::evidence::Moment;
 
-/// A lost packet is sent again after so long at least, whatever the distance.
+/// Minimum retransmission delay, regardless of path latency.
 const RETRANSMIT_MIN: Duration = Duration::from_millis(30);
-/// A packet is not lost more often than this in a row: the run must go on.
+/// Maximum consecutive losses of one packet, which guarantees progress.
 const LOSSES_IN_A_ROW_MAX: u32 = 6;
-/// A connection over which nothing was heard for so long ends; as the QUIC transport has it.
+/// Idle timeout for connections, matching the QUIC transport.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
-/// Between two looks at that: it may end so much later.
+/// Interval between idle checks. A timeout can fire this much late.
 const EXPIRY_INTERVAL: Duration = Duration::from_millis(100);
-/// How long dialling a node that does not answer takes.
+/// Timeout for dialing an unreachable node.
 const DIAL_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// The quality of one direction between two nodes.
+/// Network conditions in one direction between two nodes.
 #[derive(Debug, Clone, Copy)]
 pub struct Path {
-    /// The shortest time that a packet takes.
+    /// Minimum one-way latency.
     pub delay: Duration,
-    /// Up to so much is added.
+    /// Maximum random latency added to `delay`.
     pub jitter: Duration,
-    /// Of a thousand packets so many are lost, and sent again later.
+    /// Packets lost and retransmitted, per thousand.
     pub loss_permille: u64,
-    /// Of a thousand batches so many arrive twice.
+    /// Batches delivered twice, per thousand.
     pub duplicate_permille: u64,
     pub bytes_per_second: Option<u64>,
-    /// Nothing gets through.
+    /// Whether all traffic is blocked.
     pub is_cut: bool,
 }
 
 impl Path {
-    /// How long some bytes take.
+    /// Samples the transit time for a message of `bytes` bytes.
     fn travel(&self, bytes: usize, dice: &Dice) -> Duration {
         let mut time = self.delay + dice.up_to(self.jitter);
         let mut losses = 0;
@@ -63,12 +65,13 @@ impl Path {
     }
 }
 
-/// By direction: from one node to another.
+/// Network paths, keyed by source and destination.
 pub type Paths = BTreeMap<(Site, Site), Path>;
-/// A path as it is now. Connections hold it: looking it up for every frame would cost more than the frame.
+/// Shared handle to a path's current conditions. Connections cache it because a map lookup would
+/// dominate the cost of each frame.
 pub type Direction = Arc<Mutex<Path>>;
 
-/// A process that accepts connections.
+/// The accept queue of a process.
 #[derive(Default)]
 struct Listener {
     incoming: Mutex<VecDeque<(Moment, Arc<dyn Connection>)>>,
@@ -80,11 +83,11 @@ struct Listener {
 struct State {
     listeners: BTreeMap<Site, Arc<Listener>>,
     wires: Vec<Weak<Wire>>,
-    /// When connections were last looked at for their silence.
+    /// Time of the last idle check.
     looked_at: Moment,
 }
 
-/// The network of a world; clones share it.
+/// The simulated network. Clones share the same state.
 #[derive(Clone)]
 pub struct Fabric {
     state: Arc<Mutex<State>>,
@@ -111,19 +114,19 @@ impl Fabric {
         self.state.lock()
     }
 
-    /// What goes from one node to another.
+    /// Returns the path from `from` to `to`.
     pub fn direction(&self, from: Site, to: Site) -> &Direction {
         &self.directions[&(from, to)]
     }
 
-    /// Sets the quality of one direction; keeps whether it is cut.
+    /// Sets the conditions in one direction, without blocking or unblocking it.
     pub fn set_path(&self, from: Site, to: Site, path: Path) {
         let mut known = self.direction(from, to).lock();
         let is_cut = known.is_cut;
         *known = Path { is_cut, ..path };
     }
 
-    /// Cuts one direction, or lets it through again.
+    /// Blocks or unblocks one direction.
     pub fn set_cut(&self, from: Site, to: Site, is_cut: bool) {
         let direction = self.direction(from, to);
         let was_cut = std::mem::replace(&mut direction.lock().is_cut, is_cut);
@@ -140,7 +143,8 @@ impl Fabric {
         }
     }
 
-    /// How long some bytes take, were the path open; and whether they arrive twice.
+    /// Samples a message's transit time, ignoring any partition, and whether the message is
+    /// duplicated.
     pub fn travel(&self, direction: &Direction, bytes: usize) -> (Duration, bool) {
         let path = *direction.lock();
         let time = path.travel(bytes, &self.dice);
@@ -148,7 +152,7 @@ impl Fabric {
         (time, twice)
     }
 
-    /// The network of one boot of a process.
+    /// Creates the network endpoint for a new process.
     pub fn open(&self, site: Site) -> SimNetwork {
         let listener = Arc::<Listener>::default();
         self.lock().listeners.insert(site, Arc::clone(&listener));
@@ -168,7 +172,7 @@ impl Fabric {
         }
     }
 
-    /// A process is gone without a word: its side of everything falls silent.
+    /// Disconnects a crashed process without notifying its peers.
     pub fn crash(&self, site: Site) {
         self.lock().listeners.remove(&site);
         for wire in self.live_wires() {
@@ -176,7 +180,7 @@ impl Fabric {
         }
     }
 
-    /// Ends connections over which nothing was heard for too long. Called between ticks.
+    /// Times out idle connections. Called between ticks.
     pub fn expire(&self) {
         let now = time::now();
         {
@@ -191,7 +195,7 @@ impl Fabric {
         }
     }
 
-    /// Breaks all connections between two nodes, as a box between them may.
+    /// Resets all connections between two nodes, as a middlebox might.
     pub fn reset(&self, one: Site, other: Site) {
         self.recorder
             .event(format_args!("connections between {one} and {other} were reset"));
@@ -200,7 +204,7 @@ impl Fabric {
         }
     }
 
-    /// Bytes on their way in the whole network.
+    /// Returns the total number of bytes in flight.
     pub fn bytes_under_way(&self) -> u64 {
         let wires = self.live_wires();
         wires.iter().map(|wire| wire.bytes_under_way()).sum()
@@ -213,7 +217,7 @@ impl Fabric {
     }
 }
 
-/// The network as one boot of a process sees it.
+/// The network endpoint of one process.
 pub struct SimNetwork {
     fabric: Fabric,
     site: Site,

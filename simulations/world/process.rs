@@ -1,4 +1,5 @@
-//! One boot of a node's process from outside: a runtime of its own that ends, with everything in it, when the process crashes.
+//! The driver's handle to a simulated process. Each process has a separate runtime, which is
+//! dropped with all its tasks on a crash.
 
 use std::sync::Arc;
 
@@ -19,10 +20,10 @@ use super::time::{self, Anchor, SimClock};
 use crate::dice::Dice;
 use crate::evidence::Moment;
 
-/// Tasks that run between two looks at the clock: few, so that a crash can fall between any two.
+/// Number of tasks polled between timer checks. A small value allows fine-grained crash points.
 const EVENT_INTERVAL: u32 = 7;
 
-/// What outlives the processes of a node.
+/// The state of a node that persists across restarts.
 #[derive(Clone)]
 pub struct Machine {
     pub site: Site,
@@ -30,55 +31,56 @@ pub struct Machine {
     pub disk: Arc<SimDisk>,
     pub clock: Arc<SimClock>,
     pub fabric: Fabric,
-    /// The write under way when the process died was torn: the store says so when it is opened.
+    /// Whether the last crash tore a write. A real store detects this when it is opened.
     pub has_torn_tail: bool,
-    /// Entries that the log of a group keeps behind what is applied.
+    /// Number of applied entries that each Raft log retains.
     pub raft_entries_kept: u64,
-    /// Its configuration may change while it runs.
+    /// Whether the configuration can change during the run.
     pub may_change: bool,
 }
 
 impl Machine {
-    /// The process has died. Tells what is left of what it wrote.
+    /// Simulates a power loss and returns its effect on the in-flight write.
     pub fn lose_power(&mut self) -> Leftover {
         let leftover = self.disk.crash();
-        // Among several a torn write is as good as none: nobody was told of it, and the others have what was agreed on.
+        // In a multi-node region, a torn write is equivalent to a lost write: it was never
+        // acknowledged, and the other replicas have all committed entries.
         self.has_torn_tail |= leftover == Leftover::Torn && self.site.is_alone;
         leftover
     }
 }
 
-/// How a process has ended by itself.
+/// The reason that a process exited without crashing.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Ended {
     NotStarted,
-    /// It was asked to stop, and has.
+    /// The process shut down on request.
     Stopped,
 }
 
-/// What can be seen of a process from outside.
+/// The process state that is visible to the driver.
 pub struct Shown {
-    /// What its actors share, and its partitions, while it serves.
+    /// The node's context and partitions, or `None` if it is not serving.
     pub parts: Option<(Arc<NodeContext>, Partitions)>,
-    /// The configuration that it has made its parts by.
+    /// The active configuration.
     pub cluster: Arc<ClusterConfig>,
-    /// How often it has gone over to another one.
+    /// Number of configuration reloads.
     pub reloads: u64,
     pub ended: Option<Ended>,
 }
 
-/// A process that runs.
+/// A running process.
 pub struct Process {
     runtime: Runtime,
-    /// Dropped after the runtime.
+    /// Must be dropped after the runtime.
     _owed: Owed,
     anchor: Anchor,
-    /// Where requests go.
+    /// Channel for client requests.
     pub requests: mpsc::UnboundedSender<Incoming>,
     shown: Arc<Mutex<Shown>>,
     stop: Option<oneshot::Sender<()>>,
     reload: mpsc::UnboundedSender<Arc<ClusterConfig>>,
-    /// It had a torn write to deal with.
+    /// Whether the process booted after a torn write.
     pub begins_anew: bool,
 }
 
@@ -116,18 +118,18 @@ impl Process {
         }
     }
 
-    /// Lets it run until a moment.
+    /// Runs the process until `moment`.
     pub fn run_until(&self, moment: Moment) {
         run_until(&self.runtime, self.anchor, moment);
     }
 
-    /// Its clock jumps to a moment, as it does for a process that was stopped.
+    /// Advances the runtime's clock to `moment` in one jump, as when a suspended process resumes.
     pub fn jump_to(&self, moment: Moment) {
         let jump = async { tokio::time::advance(moment - time::now()).await };
         time::within(self.anchor, || self.runtime.block_on(jump));
     }
 
-    /// Lets it take some more steps, so that a crash finds it in the middle of something.
+    /// Runs `steps` more scheduler steps, so that a crash interrupts work in progress.
     pub fn run_steps(&self, steps: u64) {
         let steps = async {
             for _ in 0..steps {
@@ -141,26 +143,26 @@ impl Process {
         self.shown.lock()
     }
 
-    /// Asks it to go over to another configuration, which it may refuse.
+    /// Requests a configuration reload, which the process may reject.
     pub fn reload(&self, cluster: Arc<ClusterConfig>) {
-        // One that ends takes it from its machine the next time.
+        // If the process is exiting, the next boot reads the configuration from the machine.
         let _ = self.reload.send(cluster);
     }
 
-    /// Asks it to stop in good order.
+    /// Requests a graceful shutdown.
     pub fn ask_to_stop(&mut self) {
         if let Some(stop) = self.stop.take() {
             let _ = stop.send(());
         }
     }
 
-    /// Whether it was asked to stop.
+    /// Returns whether a shutdown was requested.
     pub fn is_stopping(&self) -> bool {
         self.stop.is_none()
     }
 }
 
-/// A runtime on one thread whose clock moves only when all its tasks wait.
+/// Creates a single-threaded runtime whose clock advances only when all tasks are idle.
 pub fn paused_runtime() -> Runtime {
     tokio::runtime::Builder::new_current_thread()
         .enable_time()
@@ -170,14 +172,14 @@ pub fn paused_runtime() -> Runtime {
         .expect("building a runtime without I/O cannot fail")
 }
 
-/// The anchor of a runtime that begins now.
+/// Returns the time anchor for a runtime that starts now.
 pub fn anchor_of(runtime: &Runtime) -> Anchor {
     let booted = time::now();
     let instant = runtime.block_on(async { Instant::now() });
     Anchor { booted, instant }
 }
 
-/// Lets everything in a runtime run until a moment.
+/// Runs all tasks of `runtime` until `moment`.
 pub fn run_until(runtime: &Runtime, anchor: Anchor, moment: Moment) {
     let until = anchor.instant + (moment - anchor.booted);
     time::within(anchor, || {

@@ -1,5 +1,7 @@
-//! Sees everything that happens in a run: keeps the evidence and counts the situations reached. Where somebody wants them, it remembers
-//! the last events for people, and folds all of it into one hash, by which two runs of a seed are compared.
+//! Collects evidence for the checkers and counts the situations that a run reaches.
+//!
+//! Optionally keeps a trace of recent events and a hash of all events. The hash is used to verify
+//! that two runs of a seed are identical.
 
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
@@ -26,12 +28,12 @@ use super::site::Site;
 use super::time;
 use crate::evidence::{Advertised, ClockPromise, Evidence, Gauge, HealthHistory, Logged, Violation};
 
-/// What people see of one event.
+/// Maximum length of one trace line.
 const EVENT_BYTES_MAX: usize = 2000;
-/// Events that are kept for people: all of most runs.
+/// Maximum number of events in the trace, enough to hold most runs in full.
 const TRACE_EVENTS_MAX: usize = 100_000;
 
-/// What people see of an event: whoever formats it is stopped there, since values may be long.
+/// A trace line that aborts formatting at the length limit, since values can be large.
 struct Line(String);
 
 impl fmt::Write for Line {
@@ -49,26 +51,28 @@ impl fmt::Write for Line {
 #[derive(Default)]
 struct State {
     hasher: blake3::Hasher,
-    /// Counts what is in the evidence.
+    /// Sequence number of the latest evidence item.
     order: u64,
     evidence: Evidence,
     last_advertised: BTreeMap<(Site, PartitionId), VersionVector>,
-    /// By node: the last of its promises, and by connection what its node leads.
+    /// The last closed timestamp announced by each node.
     last_promised: BTreeMap<Site, ClockPromise>,
     told_leads: BTreeMap<(Site, Site), Leads>,
     gauges: BTreeMap<(RegionId, &'static str), Gauge>,
     health: BTreeMap<u64, HealthHistory>,
     situations: BTreeMap<&'static str, u64>,
     violations: Vec<Violation>,
-    /// How often each region was booted.
+    /// Number of node boots in each region.
     boots: BTreeMap<RegionId, u64>,
-    /// Hand-overs of which the second write is still to come: the old home, and its boots when it began.
+    /// Handovers that await their second write, with the old home region and its boot count at the
+    /// start.
     hand_overs: BTreeMap<Namespace, (RegionId, u64)>,
-    /// By the hash of their bytes, which are the same in all logs: each is read once.
+    /// Decoded commits by content hash. A commit has the same bytes in every log, so it is decoded
+    /// once.
     commits: HashMap<blake3::Hash, Arc<Commit>>,
-    /// In regions of several nodes: what is at a place of the log, and who wrote it first.
+    /// The first writer and the commit at each log position, for multi-node regions.
     by_place: BTreeMap<(RegionId, PartitionId, LogIndex), (Site, Arc<Commit>)>,
-    /// In regions of several nodes: the latest term in which each partition was led.
+    /// The latest term in which each partition had a leader, for multi-node regions.
     terms: BTreeMap<(RegionId, PartitionId), Term>,
     trace: VecDeque<String>,
 }
@@ -87,25 +91,25 @@ impl State {
     }
 }
 
-/// What becomes of the events of a run.
+/// Controls whether events are traced.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Events {
-    /// People see them, and they make the hash.
+    /// Events are added to the trace and the hash.
     Kept,
-    /// Nobody asks for them. To write them down takes longer than all else that is recorded.
+    /// Events are discarded. Formatting them costs more than all other recording.
     Dropped,
 }
 
-/// The recorder of a run; clones share it.
+/// The recorder of a run. Clones share the same state.
 #[derive(Clone)]
 pub struct Recorder {
     state: Arc<Mutex<State>>,
     events: Events,
 }
 
-/// What a recorder has at the end.
+/// The data recorded during a run.
 pub struct Record {
-    /// Without what clients did, and what is there in the end.
+    /// The evidence, excluding client operations and final state.
     pub evidence: Evidence,
     pub situations: BTreeMap<&'static str, u64>,
     pub violations: Vec<Violation>,
@@ -121,13 +125,13 @@ impl Recorder {
         }
     }
 
-    /// Something happened.
+    /// Adds an event to the trace and the hash.
     pub fn event(&self, text: impl fmt::Display) {
         if self.events == Events::Dropped {
             return;
         }
         let mut line = Line(String::with_capacity(128));
-        // What is too long ends early.
+        // An error only means that the line was truncated.
         let _ = write!(line, "{} {text}", time::now());
         let mut state = self.state.lock();
         state.hasher.update(line.0.as_bytes());
@@ -138,7 +142,7 @@ impl Recorder {
         state.trace.push_back(line.0);
     }
 
-    /// Something happened that is too frequent to be told; the hash has it.
+    /// Hashes an event that is too frequent to include in the trace.
     fn quiet_event(&self, parts: &[&[u8]]) {
         if self.events == Events::Dropped {
             return;
@@ -152,12 +156,12 @@ impl Recorder {
         }
     }
 
-    /// A situation was reached.
+    /// Counts an occurrence of `situation`.
     pub fn reached(&self, situation: &'static str) {
         *self.state.lock().situations.entry(situation).or_default() += 1;
     }
 
-    /// Something is wrong. The same is told once.
+    /// Records a violation, ignoring duplicates.
     pub fn violated(&self, checker: &'static str, detail: String) {
         self.event(format_args!("VIOLATION {checker}: {detail}"));
         let mut state = self.state.lock();
@@ -166,7 +170,7 @@ impl Recorder {
         }
     }
 
-    /// A size; the highest of each kind is kept.
+    /// Records a sample, keeping the maximum for each region and name.
     pub fn gauge(&self, region: RegionId, name: &'static str, value: u64, limit: u64) {
         let gauge = Gauge {
             at: time::now(),
@@ -185,12 +189,12 @@ impl Recorder {
         }
     }
 
-    /// The states that a boot of a region has gone through so far; the last call of each boot counts.
+    /// Stores the health transitions of one boot, replacing any earlier history for that boot.
     pub fn note_health(&self, history: HealthHistory) {
         self.state.lock().health.insert(history.boot_id, history);
     }
 
-    /// How many changes of state a boot has shown so far.
+    /// Returns the number of health transitions recorded for a boot.
     pub fn changes_seen(&self, boot_id: u64) -> usize {
         let state = self.state.lock();
         state
@@ -199,19 +203,19 @@ impl Recorder {
             .map_or(0, |known| known.transitions.len())
     }
 
-    /// A process of a node begins.
+    /// Records a node boot.
     pub fn booted(&self, site: Site) {
         self.event(format_args!("{site} boots"));
         *self.state.lock().boots.entry(site.region).or_default() += 1;
     }
 
-    /// A node of a region leads a partition in a term.
+    /// Records that `site` leads `partition` in `term`.
     pub fn led(&self, site: Site, partition: PartitionId, term: Term) {
         let place = (site.region, partition);
         let known = self.state.lock().terms.get(&place).copied();
         match known {
             Some(known) if known == term => return,
-            // Who was deposed and has not noticed says so of an earlier term.
+            // A deposed leader reports its old term until it detects the new term.
             Some(known) if known > term => {
                 return self.reached("partition led by two nodes, as one of them believes");
             }
@@ -225,13 +229,13 @@ impl Recorder {
         ));
     }
 
-    /// Whether a region has begun to hand a home over, and has not finished.
+    /// Returns whether `region` has an outgoing home region handover in progress.
     pub fn is_handing_over(&self, region: RegionId) -> bool {
         let state = self.state.lock();
         state.hand_overs.values().any(|(from, _)| *from == region)
     }
 
-    /// Looks for the two writes of a hand-over in what a region has made durable of its own.
+    /// Detects the two writes of a handover among a region's durable local commits.
     fn note_hand_over(&self, region: RegionId, commit: &Commit) {
         for change in commit.changes.iter().filter(|_| commit.origin.region == region) {
             let Delta::Register {
@@ -266,8 +270,11 @@ impl Recorder {
         }
     }
 
-    /// Write sets became durable on a node. In a region of several: they were made, since what is applied there is agreed on, and
-    /// durable in the agreement's log. The first node to do so counts; others must write the same.
+    /// Records write sets that became durable on a node.
+    ///
+    /// In a multi-node region, this is called as soon as they are applied, because they are already
+    /// committed in the Raft log. The first node's write is recorded, and the other replicas must
+    /// match it.
     pub fn durable(&self, site: Site, sets: &[WriteSet]) {
         for set in sets {
             self.note_joined(site, set);
@@ -323,7 +330,8 @@ impl Recorder {
         Ok(commit)
     }
 
-    /// Whether no other node of its region has written this entry of the log before.
+    /// Returns whether this is the region's first write to the log position. Reports a violation if
+    /// an earlier write differs.
     fn is_first(&self, site: Site, key: LogKey, commit: &Arc<Commit>) -> bool {
         let place = (site.region, key.partition, key.index);
         let (first, known) = match self.state.lock().by_place.entry(place) {
@@ -344,8 +352,9 @@ impl Recorder {
         false
     }
 
-    /// Rows of another region were joined with those of a partition if its state is written together with the word that it is
-    /// filled. All commits that the state covers then count as logged there, in the order in which they were made.
+    /// Detects a completed resync, which writes the partition state together with the completion
+    /// marker. All commits that the state covers then count as logged in that region, in their
+    /// original order.
     fn note_joined(&self, site: Site, set: &WriteSet) {
         let puts = || {
             set.iter().filter_map(|(family, update)| match update {
@@ -386,11 +395,11 @@ impl Recorder {
         }
     }
 
-    /// A frame goes from one node to another. Tells whether it opens a lane between regions.
+    /// Records a frame sent between two nodes. Returns whether it opens a lane between regions.
     pub fn sent(&self, from: Site, to: Site, frame: &[u8]) -> bool {
         self.quiet_event(&[from.as_str().as_bytes(), to.as_str().as_bytes(), frame]);
         if from.region == to.region {
-            return false; // What the nodes of a region tell each other is their own affair.
+            return false; // Intra-region traffic is not inspected.
         }
         let Ok(message) = Message::decode(frame) else {
             self.violated("wire", format!("{from} sent an undecodable frame to {to}"));
@@ -458,7 +467,7 @@ impl Recorder {
         }
     }
 
-    /// A heartbeat promises something. `leads` is told when it is new.
+    /// Records the closed timestamp in a heartbeat. `leads` is only sent when it changes.
     fn promise(
         &self,
         connection: (Site, Site),
@@ -490,7 +499,7 @@ impl Recorder {
         state.evidence.promised.push(promised);
     }
 
-    /// Takes everything out.
+    /// Returns the recorded data and resets the recorder.
     pub fn finish(&self) -> Record {
         let mut state = std::mem::take(&mut *self.state.lock());
         state.evidence.gauges = state.gauges.into_values().collect();
@@ -505,7 +514,7 @@ impl Recorder {
     }
 }
 
-/// Whether a key of a group says that its node has given the copy up.
+/// Returns whether a Raft key marks the local replica as dropped.
 fn is_dropped(key: &[u8]) -> bool {
     let partition = key
         .first_chunk()

@@ -1,21 +1,21 @@
-//! One node's place in the world: which node, of which region. What is told of a region's only node is told of its region.
+//! Identifies simulated nodes. The only node of a region is displayed under the region's name.
 
 use std::fmt;
 
 use atoll::config::ClusterConfig;
 use atoll::model::ids::{NodeId, RegionId};
 
-/// A node; ordered by region first.
+/// A node and its region, ordered by region first.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Site {
     pub region: RegionId,
     pub node: NodeId,
-    /// It has its region to itself.
+    /// Whether this is the only node in its region.
     pub is_alone: bool,
 }
 
 impl Site {
-    /// What it is called in events, dice and the hash of a run.
+    /// Returns the name used in events, random stream labels and the run hash.
     pub fn as_str(&self) -> &str {
         if self.is_alone {
             self.region.as_str()
@@ -31,7 +31,7 @@ impl fmt::Display for Site {
     }
 }
 
-/// All nodes of a cluster, in order.
+/// Returns all nodes of a cluster in sorted order.
 pub fn sites_of(cluster: &ClusterConfig) -> Vec<Site> {
     let of_regions = cluster.nodes().map(|(region, node)| Site {
         region: region.id,

@@ -1,7 +1,8 @@
-//! The one true time of a simulated world, and what the clocks of its regions make of it.
+//! The true simulated time, and the skewed machine clocks derived from it.
 //!
-//! Every process has a runtime whose clock stands still until the driver lets it run for one tick. Inside a process the
-//! true time is that of its runtime, counted from its boot; outside it is the beginning of the tick.
+//! Each process has a runtime whose clock is paused until the driver runs it for a tick. Inside a
+//! process, the true time is the boot time plus the runtime's elapsed time. Outside, it is the
+//! start of the current tick.
 
 use std::cell::Cell;
 use std::sync::Arc;
@@ -15,15 +16,15 @@ use tokio::time::Instant;
 
 use crate::evidence::Moment;
 
-/// The wall clocks of all regions show this when a run begins: 2026-01-01T00:00:00Z.
+/// Wall-clock time at the start of a run: 2026-01-01T00:00:00Z.
 const EPOCH_SECONDS: u64 = 1_767_225_600;
 
-/// Where a process stands in the true time.
+/// Maps a runtime's clock to the true time.
 #[derive(Debug, Clone, Copy)]
 pub struct Anchor {
-    /// When it booted.
+    /// True time at boot.
     pub booted: Moment,
-    /// What its runtime's clock showed then.
+    /// The runtime's clock at boot.
     pub instant: Instant,
 }
 
@@ -32,7 +33,7 @@ thread_local! {
     static INSIDE: Cell<Option<Anchor>> = const { Cell::new(None) };
 }
 
-/// The true time now, for whoever asks.
+/// Returns the true time, inside or outside a process.
 pub fn now() -> Moment {
     match INSIDE.get() {
         Some(anchor) => anchor.booted + anchor.instant.elapsed(),
@@ -40,17 +41,17 @@ pub fn now() -> Moment {
     }
 }
 
-/// Whether the asker is inside a process.
+/// Returns whether the caller is running inside a simulated process.
 pub fn is_inside() -> bool {
     INSIDE.get().is_some()
 }
 
-/// The true time outside of all processes.
+/// Sets the time seen by code outside any process.
 pub fn set_outside(moment: Moment) {
     OUTSIDE.set(moment.elapsed());
 }
 
-/// Runs `inside` as a process with this anchor.
+/// Runs `inside` in the context of the process with this anchor.
 pub fn within<T>(anchor: Anchor, inside: impl FnOnce() -> T) -> T {
     INSIDE.set(Some(anchor));
     let result = inside();
@@ -58,7 +59,7 @@ pub fn within<T>(anchor: Anchor, inside: impl FnOnce() -> T) -> T {
     result
 }
 
-/// Waits, inside a process, until a moment; not at all if it has passed.
+/// Sleeps until `moment`, or returns immediately if it has passed. Must be called inside a process.
 pub async fn sleep_until(moment: Moment) {
     let now = now();
     if moment > now {
@@ -66,16 +67,16 @@ pub async fn sleep_until(moment: Moment) {
     }
 }
 
-/// How wrong a clock is.
+/// A clock's deviation from the true time.
 #[derive(Debug, Default, Clone, Copy)]
 struct Error {
     offset_micros: i64,
-    /// Parts per million that it runs fast, counted from `since`.
+    /// Drift in parts per million, accumulated from `since`. Positive values run fast.
     drift_ppm: i64,
     since: Duration,
 }
 
-/// A machine's clock: wrong by an offset that jumps, and by a drift. It survives restarts.
+/// A machine's wall clock, with adjustable offset and drift. It persists across restarts.
 #[derive(Debug, Default)]
 pub struct SimClock(Mutex<Error>);
 
@@ -88,12 +89,12 @@ impl SimClock {
         WallTime::from_micros(right.saturating_add_signed(error.offset_micros + drift))
     }
 
-    /// What it shows now, in seconds.
+    /// Returns the clock's reading in seconds since the Unix epoch.
     pub fn seconds(&self) -> u64 {
         self.show().as_millis() / 1000
     }
 
-    /// From now on it is so wrong.
+    /// Sets the clock's offset and drift.
     pub fn set(&self, offset_ms: i64, drift_ppm: i64) {
         *self.0.lock() = Error {
             offset_micros: offset_ms * 1000,
@@ -103,11 +104,11 @@ impl SimClock {
     }
 }
 
-/// A machine's clock as one boot of its process sees it.
+/// A machine's wall clock combined with a monotonic clock for one process.
 #[derive(Debug)]
 pub struct ProcessClock {
     pub clock: Arc<SimClock>,
-    /// When the process booted.
+    /// True time at boot.
     pub booted: Moment,
 }
 

@@ -1,4 +1,4 @@
-//! One connection: two sides, streams of frames between them, and how it ends.
+//! A simulated connection that carries streams of frames between two nodes.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -17,50 +17,51 @@ use super::site::Site;
 use super::time;
 use crate::evidence::Moment;
 
-/// Bytes that a stream may have under way: QUIC's flow control.
+/// Maximum bytes in flight per stream, which models QUIC flow control.
 const WINDOW_BYTES: usize = 1 << 20;
 
 /// Frames of one stream in one direction.
 #[derive(Default)]
 struct Pipe {
-    /// With the moment at which each arrives.
+    /// In-flight frames and their arrival times.
     frames: VecDeque<(Moment, Bytes)>,
     bytes: usize,
     last_due: Moment,
-    /// Nothing more follows.
+    /// Whether the sender was dropped.
     is_finished: bool,
-    /// Nobody reads any more.
+    /// Whether the receiver was dropped.
     is_stopped: bool,
-    /// It carries batches: the only frames that may come twice.
+    /// Whether the stream carries batches, the only frames that may be duplicated.
     is_lane: bool,
     changed: Arc<Notify>,
 }
 
-/// What the connection is for one side.
+/// The connection state of one side.
 #[derive(Default)]
 struct End {
-    /// How it ended, and from when on the side knows.
+    /// The time at which this side observes the close, and the resulting error.
     ended: Option<(Moment, LinkError)>,
-    /// The process of the side is gone.
+    /// Whether this side's process has crashed.
     is_gone: bool,
-    /// Since when the side hears nothing.
+    /// The time at which the peer became unreachable.
     deaf_since: Option<Moment>,
-    /// Streams that it has not accepted yet.
+    /// Incoming streams that have not been accepted yet.
     unaccepted: VecDeque<u64>,
 }
 
 #[derive(Default)]
 struct State {
     ends: [End; 2],
-    /// By stream: what goes towards each side. The last bit of a stream's number is the side that has opened it.
+    /// The pipes of each stream, indexed by receiving side. The lowest bit of a stream ID is the
+    /// side that opened it.
     streams: BTreeMap<u64, [Pipe; 2]>,
     streams_opened: u64,
-    /// In all streams.
+    /// Bytes in flight across all streams.
     bytes: usize,
 }
 
 impl State {
-    /// A stream that both sides have let go of is forgotten.
+    /// Removes a stream once both sides have released it.
     fn forget_if_over(&mut self, id: u64) {
         let is_over = |pipe: &Pipe| pipe.is_stopped && (pipe.is_finished || pipe.frames.is_empty());
         if let Some(pipes) = self.streams.get(&id)
@@ -77,14 +78,14 @@ pub struct Wire {
     fabric: Fabric,
     sites: [Site; 2],
     identities: [PeerIdentity; 2],
-    /// What goes towards each side.
+    /// Network paths, indexed by receiving side.
     towards: [Direction; 2],
     state: Mutex<State>,
     changed: [Notify; 2],
 }
 
 impl Wire {
-    /// A connection that is open, with its sides: the first has dialled.
+    /// Opens a connection and returns it with a handle for each side. The first side is the dialer.
     pub fn connect(fabric: &Fabric, sites: [Site; 2]) -> (Arc<Self>, [Arc<dyn Connection>; 2]) {
         let [dialler, acceptor] = sites;
         let towards = [
@@ -111,12 +112,12 @@ impl Wire {
         self.state.lock()
     }
 
-    /// A side hears nothing while what comes towards it is cut.
+    /// Returns whether traffic to `side` is blocked.
     fn is_cut_towards(&self, side: usize) -> bool {
         self.towards[side].lock().is_cut
     }
 
-    /// Wakes everybody who waits on it.
+    /// Wakes all tasks that are waiting on the connection.
     pub fn wake_all(&self) {
         for changed in &self.changed {
             changed.notify_waiters();
@@ -126,7 +127,7 @@ impl Wire {
         }
     }
 
-    /// What was held back in a direction goes on its way.
+    /// Reschedules the frames that were held while `direction` was blocked.
     pub fn healed(&self, direction: &Direction) {
         let Some(side) = self
             .towards
@@ -145,7 +146,7 @@ impl Wire {
         }
     }
 
-    /// The process of a node is gone.
+    /// Marks the side that belongs to `site` as crashed.
     pub fn crash(&self, site: Site) {
         if let Some(side) = self.sites.iter().position(|own| *own == site) {
             self.lock().ends[side].is_gone = true;
@@ -153,14 +154,14 @@ impl Wire {
         self.wake_all();
     }
 
-    /// Ends the connection for a side that has heard nothing for too long.
+    /// Times out each side whose peer has been unreachable for `idle`.
     pub fn expire(&self, idle: Duration) {
         let now = time::now();
         let mut has_ended = false;
         let mut state = self.lock();
         for side in [0, 1] {
             let other = &state.ends[1 - side];
-            // A side that knows of its end, and has not said so because it ended in silence, is heard no more.
+            // A peer that has closed stops sending, even if this side was never notified.
             let is_heard = !self.is_cut_towards(side) && !other.is_gone && other.ended.is_none();
             let own = &mut state.ends[side];
             if is_heard {
@@ -179,7 +180,7 @@ impl Wire {
         }
     }
 
-    /// Both sides lose it at once, if it is between these nodes.
+    /// Resets both sides immediately if the connection is between the given nodes.
     pub fn reset(&self, one: Site, other: Site) {
         if self.sites != [one, other] && self.sites != [other, one] {
             return;
@@ -197,7 +198,7 @@ impl Wire {
         if is_over { 0 } else { state.bytes as u64 }
     }
 
-    /// Closes it on behalf of a node.
+    /// Closes the side that belongs to `site`, if any.
     pub fn close_of(&self, site: Site, code: CloseCode, reason: &str) {
         if let Some(side) = self.sites.iter().position(|own| *own == site) {
             self.close(side, code, reason);
@@ -205,7 +206,8 @@ impl Wire {
     }
 
     fn close(&self, side: usize, code: CloseCode, reason: &str) {
-        // Before dice are thrown: a process that is gone drops its connections in an order that depends on what has run before this seed.
+        // Return before drawing random numbers. A crashed process drops its connections in an order
+        // that depends on previously run seeds.
         if self.lock().ends[side].is_gone {
             return;
         }
@@ -232,7 +234,7 @@ impl Wire {
     }
 }
 
-/// One side of a connection; open for as long as somebody holds it.
+/// One side of a connection. Dropping it closes the connection.
 struct Side {
     wire: Arc<Wire>,
     side: usize,
@@ -253,7 +255,7 @@ impl Side {
         }
     }
 
-    /// The error that this side knows of by now.
+    /// Fails if this side has observed that the connection is closed.
     fn check(&self) -> Result<(), LinkError> {
         match &self.wire.lock().ends[self.side].ended {
             Some((due, error)) if *due <= time::now() => Err(error.clone()),
@@ -261,7 +263,7 @@ impl Side {
         }
     }
 
-    /// Waits until `changed`, or the end becomes known, or `due`.
+    /// Waits until `changed` is notified, the close is observed, or `due` is reached.
     async fn wait(&self, changed: &Notify, due: Option<Moment>) {
         let end = self.wire.lock().ends[self.side]
             .ended
@@ -279,7 +281,8 @@ impl Side {
         }
     }
 
-    /// Lets go of a stream in one direction, but for a crash, which finishes nothing.
+    /// Releases one direction of a stream. Does nothing after a crash, which must not finish
+    /// streams cleanly.
     fn let_go(&self, id: u64, towards: usize, note: impl FnOnce(&mut Pipe)) {
         let mut state = self.wire.lock();
         if state.ends[self.side].is_gone {
@@ -295,12 +298,13 @@ impl Side {
 
 impl Drop for Side {
     fn drop(&mut self) {
-        // As QUIC: nobody holds it any more.
+        // As in QUIC, dropping the last handle closes the connection.
         self.wire.close(self.side, CloseCode::Done, "");
     }
 }
 
-/// What the port hands out: its streams hold the side too, as QUIC's do.
+/// The connection handle returned by the link port. As in QUIC, its streams also keep the
+/// connection open.
 struct Handle(Arc<Side>);
 
 #[async_trait]
@@ -325,7 +329,8 @@ impl Connection for Handle {
             let mut due = None;
             if !wire.is_cut_towards(side) {
                 let mut state = wire.lock();
-                // Streams overtake each other: whichever has a frame that has arrived.
+                // Streams can overtake each other, so accept the stream whose first frame arrives
+                // earliest.
                 let waiting = state.ends[side].unaccepted.iter().enumerate();
                 let arrivals = waiting.filter_map(|(place, id)| {
                     let (arrival, _) = state.streams.get(id)?[side].frames.front()?;
@@ -369,7 +374,7 @@ struct Sender {
 }
 
 impl Sender {
-    /// Waits until the window of the stream has room.
+    /// Waits until the stream's flow control window has capacity for `bytes`.
     async fn wait_for_room(&self, bytes: usize) -> Result<(), LinkError> {
         let (wire, side) = (&self.handle.wire, self.handle.side);
         loop {
@@ -424,7 +429,7 @@ impl FrameSender for Sender {
         pipe.frames.extend(std::iter::repeat_n(arriving, copies));
         let changed = Arc::clone(&pipe.changed);
         state.bytes += bytes;
-        // Only what this side has opened must the other accept.
+        // The peer only needs to accept streams that this side opened.
         let is_new = is_first && self.id % 2 == side as u64;
         if is_new {
             state.ends[other].unaccepted.push_back(self.id);

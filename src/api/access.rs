@@ -1,8 +1,10 @@
-//! Who asks, which namespace they mean, and whether their role allows it: the first check of each request to `/v1`, before anything of it is done
-//! or read. What policies say of records is checked when the request was read (`context/policies.rs`). S3 has `s3/access.rs`.
+//! Authentication, namespace resolution and role checks for `/v1` requests.
 //!
-//! Keys stand in `Authorization: Bearer ID.SECRET`. What a secret is compared with takes as long for one that is nearly right, and no error
-//! repeats what was given.
+//! These checks run before the request is read or executed. Policies on records are evaluated after
+//! the request is parsed (`context/policies.rs`). The S3 equivalent is `s3/access.rs`.
+//!
+//! Clients send access keys as `Authorization: Bearer ID.SECRET`. Secrets are compared in constant
+//! time, and errors never echo the supplied credentials.
 
 use std::net::IpAddr;
 use std::pin::pin;
@@ -27,7 +29,7 @@ use crate::model::limits;
 use crate::model::policy::{Asked, ConditionKey, Permission, RequestContext};
 use crate::ports::clock::Clock as _;
 
-/// Who asks, and what they may do.
+/// The identity and permissions of the client that sent a request.
 #[derive(Debug)]
 pub(crate) struct Caller {
     pub(crate) principal: Principal,
@@ -36,7 +38,7 @@ pub(crate) struct Caller {
     pub(crate) usage: Option<Arc<KeyUsage>>,
 }
 
-/// Returns the owner that connections of a client are counted for.
+/// Returns the owner that a client's connections count against.
 pub(crate) fn connection_owner(principal: Principal, usage: Option<&Arc<KeyUsage>>) -> Owner {
     match (principal, usage.and_then(|usage| usage.share())) {
         (Principal::Key(_), Some(share)) => Owner(Arc::as_ptr(share).addr()),
@@ -45,12 +47,18 @@ pub(crate) fn connection_owner(principal: Principal, usage: Option<&Arc<KeyUsage
     }
 }
 
-/// Finds out who asks and which namespace they mean, if the path names one, and refuses what they may not do. `asker` is a stranger at
-/// first, and becomes who that is as soon as it is known, also where they are refused.
+/// Authenticates the caller, resolves the namespace in the path, if any, and checks the caller's
+/// role.
+///
+/// `asker` starts out anonymous and is set as soon as the caller is identified, even if the request
+/// is then rejected.
 ///
 /// # Errors
-/// 401 where a key is missing or is none, 403 where it does not allow this, and for what a web page of somebody else may have sent; 400
-/// where the name of the namespace is none; 429 for what comes too often; 503 while nobody can tell whether keys were revoked.
+/// - 400 if the namespace name is invalid.
+/// - 401 if the access key is missing or invalid.
+/// - 403 if the key does not allow the request, or the request may be a cross-site forgery.
+/// - 429 if the caller exceeds its rate limit.
+/// - 503 while the node cannot determine whether keys have been revoked.
 pub(crate) async fn check(
     api: &Api,
     found: &Found<'_>,
@@ -69,7 +77,7 @@ pub(crate) async fn check(
     let shown = headers::single(headers, &header::AUTHORIZATION)?;
     let caller = match (shown, &access.rules.auth_key) {
         (Some(shown), Some(auth_key)) => authenticate(api, auth_key, shown, asker).await?,
-        // A node that has no keys cannot tell a right one from a wrong one, and gives nothing for it.
+        // Without `auth.key` the node cannot verify credentials, so they grant no extra access.
         _ => stranger(api, headers)?,
     };
     let namespace = match found.endpoint.handler {
@@ -107,11 +115,11 @@ pub(crate) async fn check(
     Err(Problem::new(Code::Forbidden, detail))
 }
 
-/// Marks requests that have come with TLS.
+/// Request extension that marks a request as received over TLS.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Encrypted;
 
-/// What policies can look at in any request.
+/// Returns the policy condition values that are available for every request.
 pub(crate) fn policy_context(headers: &HeaderMap, extensions: &Extensions) -> RequestContext {
     let text = |name: HeaderName| {
         let value = headers.get(name).map(HeaderValue::as_bytes);
@@ -134,10 +142,12 @@ pub(crate) fn policy_context(headers: &HeaderMap, extensions: &Extensions) -> Re
     }
 }
 
-/// What the policies of a key look at; none where it has none. What they forbid of records is known when more of the request was read.
+/// Checks the policies of the caller's access key and returns their evaluation context, or `None`
+/// if the key has no policies. Access to records and namespaces is checked later, once the request
+/// is parsed.
 ///
 /// # Errors
-/// 403 for all else that they forbid.
+/// 403 if the policies deny an administrative request.
 pub(crate) fn check_policies(
     api: &Api,
     endpoint: &Endpoint,
@@ -194,7 +204,7 @@ pub(super) fn bearer(value: &HeaderValue) -> Option<(&str, &str)> {
     parts.filter(|_| scheme.eq_ignore_ascii_case("Bearer"))
 }
 
-/// Whoever shows a key, or a login made from `auth.key`.
+/// Authenticates an access key, or an operator login derived from `auth.key`.
 async fn authenticate(
     api: &Api,
     auth_key: &AuthKey,
@@ -233,7 +243,7 @@ async fn authenticate(
         holder => holder,
     };
     let holder = holder.ok_or_else(|| {
-        // Not whether the name or the secret is wrong.
+        // Do not reveal whether the ID or the secret is wrong.
         Problem::unauthenticated(
             "the access key is unknown or no longer valid: check the key (`atoll key list`), or \
              request another from an admin",
@@ -253,8 +263,9 @@ pub(super) fn too_many(refused: TooManyRequests) -> Problem {
     Problem::new(Code::TooManyRequests, refused.detail).with_header(header::RETRY_AFTER, seconds)
 }
 
-/// What `look` finds of a key that was made or changed elsewhere a moment ago: waits for it a little. Whoever has made it may use it at once,
-/// wherever a balancer sends him.
+/// Waits briefly for a key that was just created or changed on another node, retrying `look` after
+/// every key change. This lets a client use a new key immediately, whichever node a load balancer
+/// picks.
 pub(super) async fn wait_for_key<T>(
     context: &NodeContext,
     id: AccessKeyId,
@@ -262,10 +273,10 @@ pub(super) async fn wait_for_key<T>(
 ) -> Option<T> {
     let access = &context.access;
     let deadline = Instant::now() + Duration::from_millis(limits::NEW_KEY_MS_MAX);
-    // What was revoked stays so.
+    // Revocation is permanent, so there is no point in waiting for a revoked key.
     while !access.is_revoked(id) {
         let mut changed = pin!(access.changed.notified());
-        // Before the look: a change after it is not missed.
+        // Register before the lookup so that no later change is missed.
         changed.as_mut().enable();
         if let Some(found) = look() {
             return Some(found);
@@ -275,7 +286,7 @@ pub(super) async fn wait_for_key<T>(
     None
 }
 
-/// What proxies add. Not all do, and not always.
+/// Headers that indicate a proxy. Detection is best effort, because proxies do not always add them.
 static PASSED_ON: [HeaderName; 6] = [
     header::FORWARDED,
     header::VIA,
@@ -285,7 +296,7 @@ static PASSED_ON: [HeaderName; 6] = [
     HeaderName::from_static("x-real-ip"),
 ];
 
-/// Whoever shows no key.
+/// Admits a request from an anonymous client.
 pub(super) fn stranger(api: &Api, headers: &HeaderMap) -> Result<Caller, Problem> {
     let context = api.region.context();
     let access = &context.access;
@@ -306,7 +317,8 @@ pub(super) fn stranger(api: &Api, headers: &HeaderMap) -> Result<Caller, Problem
     })
 }
 
-/// Refuses what comes by way of a proxy where only this machine should ask: it may pass on what anybody sends.
+/// Rejects proxied requests if the node is meant for local clients only, because a proxy can
+/// forward requests from anyone.
 fn check_proxy(is_private: bool, headers: &HeaderMap) -> Result<(), Problem> {
     let is_there = |name: &&HeaderName| is_private && headers.contains_key(*name);
     let Some(name) = PASSED_ON.iter().find(is_there) else {
@@ -321,8 +333,11 @@ fn check_proxy(is_private: bool, headers: &HeaderMap) -> Result<(), Problem> {
     Err(Problem::new(Code::Forbidden, detail))
 }
 
-/// Refuses what a web page has made its reader's browser send. Where `names` are given, a node is called by these and by those that every
-/// machine has for itself: a page can make its own name lead to this machine, but not call it by another.
+/// Rejects cross-site browser requests.
+///
+/// If `names` is set, `Host` must also be one of those names, `localhost` or a loopback address.
+/// This prevents DNS rebinding: a page can point its domain at this machine, but cannot forge
+/// `Host`.
 fn check_page(names: Option<&[String]>, headers: &HeaderMap) -> Result<(), Problem> {
     let host = headers.get(header::HOST).map(HeaderValue::as_bytes).map(host_of);
     let is_own = |host: &[u8]| names.is_some_and(|names| is_among(names, host));
@@ -351,7 +366,7 @@ fn foreign(name: &str, value: &[u8]) -> Problem {
     Problem::new(Code::Forbidden, detail)
 }
 
-/// The host of `HOST:PORT`, without the brackets of IPv6.
+/// Returns the host part of `HOST:PORT`, without IPv6 brackets.
 fn host_of(authority: &[u8]) -> &[u8] {
     if let Some(rest) = authority.strip_prefix(b"[") {
         let end = rest.iter().position(|byte| *byte == b']');
@@ -393,7 +408,7 @@ mod tests {
             (Some("127.0.0.1:8101"), Some("http://localhost:3000"), true, true),
             (Some("127.0.0.1:8101"), Some("https://evil.example"), true, false),
             (Some("127.0.0.1:8101"), Some("null"), true, false),
-            // By what names it is called nobody knows who has opened it to others.
+            // A node that is open to other machines can be reached under any host name.
             (Some("atoll.example:80"), None, false, true),
             (
                 Some("atoll.example:80"),

@@ -1,4 +1,5 @@
-//! Tests of who may ask what, over the surface: every route against the table in docs/security.md.
+//! Tests of HTTP API authorization, including a check of every route against the table in
+//! docs/security.md.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::ControlFlow;
@@ -29,13 +30,13 @@ use crate::storage::partition::StoredRows;
 use crate::wire::access_key;
 use crate::wire::requests::{PeerRequest, decode_answer};
 
-/// When the clock of the node begins, in seconds.
+/// Initial time of the node's clock, in seconds since the Unix epoch.
 const BEGIN: u64 = 1_750_000_000;
 
-/// Longer than all that a test waits for, and shorter than a login lasts.
+/// Longer than any wait in the tests, but shorter than the lifetime of a login token.
 pub(super) const MAX_IAM_AGE: Duration = Duration::from_secs(6 * 3600);
 
-/// A node that asks for keys, and whoever has its `auth.key`.
+/// A node with authentication enabled, and an operator login derived from its `auth.key`.
 pub(super) struct Guarded {
     pub(super) server: TestServer,
     pub(super) login: String,
@@ -46,12 +47,12 @@ impl Guarded {
         Self::start_on(strangers, ports_on(&Arc::default())).await
     }
 
-    /// One on other ports.
+    /// Starts a node with custom ports.
     pub(super) async fn start_on(strangers: Option<Role>, ports: NodePorts) -> Self {
         Self::start_in(REGIONS, strangers, ports).await
     }
 
-    /// One of another cluster.
+    /// Starts a node with a custom cluster configuration.
     pub(super) async fn start_in(regions: &str, strangers: Option<Role>, ports: NodePorts) -> Self {
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join(auth::FILE_NAME);
@@ -69,7 +70,7 @@ impl Guarded {
         Self { server, login }
     }
 
-    /// The node as it would come back if it were killed now.
+    /// Starts a new node from a copy of the store, as if this node had been killed and restarted.
     pub(super) async fn restarted(&self) -> Self {
         let context = self.server.node.context();
         let (copy, mut all) = (Arc::new(MemoryStore::new()), WriteSet::new());
@@ -92,12 +93,12 @@ impl Guarded {
         }
     }
 
-    /// Sends a request with a key; without one if it is empty.
+    /// Sends a request with an access key, or anonymously if `key` is empty.
     pub(super) async fn send(&self, key: &str, target: &str) -> Answer {
         self.send_body(key, target, &[], "{}").await
     }
 
-    /// The same with more to say.
+    /// Sends a request with an access key, extra headers and a body.
     pub(super) async fn send_body(
         &self,
         key: &str,
@@ -113,7 +114,7 @@ impl Guarded {
         self.server.send(target, &headers, body.to_owned()).await
     }
 
-    /// Another region passes on what it was asked; whether it is answered.
+    /// Executes a request as if another region had forwarded it.
     pub(super) async fn pass_on(&self, request: Request) -> Result<(), RegionError> {
         let from = PeerNode {
             region: "eu-west".parse().unwrap(),
@@ -125,7 +126,7 @@ impl Guarded {
         response.result.map(|_| ())
     }
 
-    /// A new secret, as requests show it.
+    /// Sends a request that issues a secret and returns the bearer token, `ID.SECRET`.
     pub(super) async fn secret(&self, target: &str, status: u16) -> String {
         let made = self.send(&self.login, target).await.expect(status).json();
         format!(
@@ -145,7 +146,7 @@ impl Guarded {
         rules.auth_key.as_deref().unwrap()
     }
 
-    /// The record of a key, which has one version.
+    /// Returns the stored record of an access key, which must have exactly one version.
     pub(super) fn record(&self, id: AccessKeyId) -> Bytes {
         let (store, partition) = (self.server.node.context().store.as_ref(), SYSTEM_PARTITION);
         let row = StoredRows { store, partition }.row(&access_key::record_of(id).row());
@@ -156,7 +157,7 @@ impl Guarded {
         row.versions()[0].content.as_ref().unwrap().payload.clone()
     }
 
-    /// Another region replaces the record of a key, or deletes it.
+    /// Replaces or deletes an access key's record through a write from another region.
     pub(super) async fn write_elsewhere(&self, id: AccessKeyId, record: Option<Bytes>) {
         let content = record.map(|payload| Content {
             content_type: "application/octet-stream".to_owned(),
@@ -173,7 +174,7 @@ impl Guarded {
     }
 }
 
-/// A node that goes by other rules.
+/// Starts a node with custom access rules.
 pub(super) async fn start_with(regions: &str, access: AccessRules) -> TestServer {
     let ports = NodePorts {
         access,
@@ -182,12 +183,13 @@ pub(super) async fn start_with(regions: &str, access: AccessRules) -> TestServer
     TestServer::start_on(regions, ports, surface()).await
 }
 
-/// The name of a key.
+/// Extracts the access key ID from a bearer token.
 pub(super) fn id_of(key: &str) -> AccessKeyId {
     AccessKeyId::parse(key.split('.').next().unwrap()).unwrap()
 }
 
-/// The role that each route takes by the documentation, none for everybody; and whether the admins of tenants may ask it.
+/// Returns each route's documented role (`None` for public routes) and whether tenant admins may
+/// call it.
 fn documented() -> BTreeMap<String, (Option<Role>, bool)> {
     let text = include_str!("../../docs/security.md");
     let (_, table) = text.split_once("| request | role | tenant's admin |\n").unwrap();
@@ -207,7 +209,7 @@ fn documented() -> BTreeMap<String, (Option<Role>, bool)> {
 async fn every_route_takes_the_role_that_the_documentation_says() {
     let node = Guarded::start(None).await;
     let acme = node.key("role=admin&tenant=acme").await;
-    // What it has, has its name in it.
+    // Include the tenant's name in its resources, so that leaks can be detected.
     let made = "POST /v1/cluster/keys?name=of-acme&role=reader";
     let made = node.send(&acme, made).await.expect(201).json();
     for namespace in ["shop", "of-acme"] {
@@ -255,7 +257,8 @@ async fn every_route_takes_the_role_that_the_documentation_says() {
                 };
                 let refused = Some(answer.status.as_u16()).filter(|status| [401, 403].contains(status));
                 assert_eq!(refused, expected, "{route} as {role:?}: {answer:?}");
-                // The documentation has an example with that name.
+                // Public routes are exempt, because the API documentation uses this name in an
+                // example.
                 let told = format!("{answer:?}");
                 assert!(
                     *key != other || needed.is_none() || !told.contains("acme"),
@@ -295,7 +298,7 @@ async fn who_has_no_key_is_told_how_to_show_one_and_may_do_what_the_configuratio
     open.send("", "PUT /v1/data/shop/registers/k")
         .await
         .problem(401, "unauthenticated");
-    // Not as a stranger: it would be said to be right.
+    // An invalid key must not fall back to anonymous access, which would make it appear valid.
     open.send("x.y", get).await.problem(401, "unauthenticated");
 }
 
@@ -357,7 +360,7 @@ async fn a_key_shows_only_the_namespaces_that_it_is_for() {
         ("HEAD /v1/data/bank/registers/k", 403),
         ("GET /v1/data/bank/registers", 403),
         ("GET /v1/data/bank", 403),
-        // It is the same name.
+        // Percent-encoding must not bypass the check.
         ("GET /v1/data/%62ank/registers/k", 403),
         ("POST /v1/data/bank/batch", 403),
         ("GET /v1/data/_iam/registers", 400),
@@ -393,7 +396,7 @@ async fn another_region_is_believed_only_what_this_one_cannot_know_better() {
     node.send(&node.login, &revoke).await.expect(200);
     for (principal, is_answered) in [
         (Principal::Operator, true),
-        // It may have been made there a moment ago.
+        // An unknown key may have just been created in the forwarding region.
         (Principal::Key(auth::new_key_id()), true),
         (Principal::Key(writer), false),
         (Principal::Key(revoked), false),
@@ -407,7 +410,7 @@ async fn another_region_is_believed_only_what_this_one_cannot_know_better() {
         };
         let answered = node.pass_on(passed_on).await;
         assert_eq!(answered.is_ok(), is_answered, "{principal:?}");
-        // With another key there might be an answer; strangers have none yet.
+        // Only anonymous clients get an error that requests a key.
         let needs_key = matches!(answered, Err(RegionError::KeyNeeded(_)));
         assert_eq!(needs_key, principal == Principal::Stranger, "{answered:?}");
     }

@@ -1,4 +1,4 @@
-//! Answers that are not problems.
+//! Helpers for building non-error responses.
 
 use axum::body::Body;
 use axum::body::HttpBody as _;
@@ -14,44 +14,44 @@ use crate::context::admissions::Admission;
 use crate::model::ids::RegionId;
 use crate::model::limits;
 
-/// 200 with JSON.
+/// Builds a 200 response with a JSON body.
 pub(crate) fn json<T: Serialize>(value: &T) -> Response<Body> {
     json_with_status(StatusCode::OK, value)
 }
 
-/// JSON under another status.
+/// Builds a JSON response with the given status.
 pub(crate) fn json_with_status<T: Serialize>(status: StatusCode, value: &T) -> Response<Body> {
     let text = serde_json::to_vec(value).expect("response types are plain data with string keys");
     raw(status, HeaderValue::from_static("application/json"), text)
 }
 
-/// 204.
+/// Builds a 204 response.
 pub(crate) fn no_content() -> Response<Body> {
     let mut response = Response::new(Body::empty());
     *response.status_mut() = StatusCode::NO_CONTENT;
     response
 }
 
-/// A body as it is.
+/// Builds a response that sends `body` unchanged.
 pub(crate) fn raw(status: StatusCode, content_type: HeaderValue, body: impl Into<Body>) -> Response<Body> {
     let mut response = Response::new(body.into());
     *response.status_mut() = status;
     let headers = response.headers_mut();
-    // All that a value has: more than there is room for would place them all anew.
+    // Reserve space for all headers of a value response to avoid rehashing.
     headers.reserve(12);
     headers.insert(header::CONTENT_TYPE, content_type);
     response
 }
 
-/// The same answer; a large one counts until its client has taken it.
+/// Counts a large response against the admission limits until the client has read it.
 ///
 /// # Errors
-/// 503 where too many wait already for clients that do not read.
+/// 503 if too much response data is already buffered for slow clients.
 pub(crate) async fn counted(
     response: Response<Body>,
     admission: &Admission,
 ) -> Result<Response<Body>, Problem> {
-    // Answers are made in memory, so their length is known.
+    // Responses are built in memory, so the size hint is exact.
     let length = response.body().size_hint().lower();
     if length <= limits::SMALL_ANSWER_BYTES_MAX as u64 {
         return Ok(response);
@@ -64,7 +64,8 @@ pub(crate) async fn counted(
     Ok(Response::from_parts(parts, Body::from(counted)))
 }
 
-/// Says which region has answered, where it is not this one, which says so of all its answers.
+/// Sets `Atoll-Region` if another region served the request. The dispatcher defaults the header to
+/// the local region.
 pub(crate) fn of_region(api: &Api, region: RegionId, mut response: Response<Body>) -> Response<Body> {
     if region != api.region.region() {
         response
@@ -74,12 +75,12 @@ pub(crate) fn of_region(api: &Api, region: RegionId, mut response: Response<Body
     response
 }
 
-/// The name of a region as a header.
+/// Converts a region name to a header value.
 pub(crate) fn region_header(region: RegionId) -> HeaderValue {
     HeaderValue::from_str(region.as_str()).expect("region names contain only letters, digits and hyphens")
 }
 
-/// Marks an answer that is true only now: state and health.
+/// Sets `Cache-Control: no-store`, for point-in-time responses such as status and health.
 pub(crate) fn uncached(mut response: Response<Body>) -> Response<Body> {
     response
         .headers_mut()

@@ -1,5 +1,7 @@
-//! What the audit log is told of requests: who asks for what, from where, and what became of it. What admins change is in it before it is
-//! done. Each protocol has its own names for what it does, and says when it begins and ends.
+//! Audit logging of requests: the caller, source address, action and outcome.
+//!
+//! Administrative changes are logged before they are executed. Each protocol supplies its action
+//! names and reports when a request starts and ends.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -22,22 +24,24 @@ use crate::ports::clock::Clock as _;
 /// The outcome recorded when a client disconnects before the response, as in nginx.
 const DISCONNECTED: u16 = 499;
 
-/// A request that is logged.
+/// A request that is recorded in the audit log.
 pub(crate) struct Audited {
     log: Arc<AuditLog>,
     call: Call,
     client: Client,
     takes_admin: bool,
-    /// It takes an admin, and changes something.
+    /// Whether this is a write that requires the admin role.
     is_change: bool,
-    /// It takes an admin, and one of this tenant asks.
+    /// Usage of the caller's tenant. Set only for requests that require the admin role.
     tenant: Option<Arc<TenantUsage>>,
-    /// Whoever asks may, and the log says already what an admin changes.
+    /// Whether the request was authorized and admitted to the log. If so, an administrative change
+    /// already has its `requested` line.
     is_begun: bool,
 }
 
 impl Audited {
-    /// Of a request that takes a role and may write; none where such requests are not logged. `describe` says what it does, and to what.
+    /// Starts auditing a request, or returns `None` if requests that require this role are not
+    /// logged. `describe` supplies the action and resource.
     pub(crate) fn new(
         api: &Api,
         (headers, address): (&HeaderMap, Option<IpAddr>),
@@ -98,10 +102,12 @@ impl Audited {
         }))
     }
 
-    /// It is about to be done, with these parameters. What an admin changes is in the log when this returns.
+    /// Records the parameters of a request that is about to execute. An administrative change is in
+    /// the log by the time this returns.
     ///
     /// # Errors
-    /// 503 where it cannot be logged, 429 where the admins of a tenant change more than the log takes. Then it must not be done.
+    /// 503 if the log cannot be written, or 429 if the tenant exceeds its rate limit for audited
+    /// changes. In both cases the request must not be executed.
     pub(crate) async fn begin(&mut self, api: &Api, parameters: &[(&str, &str)]) -> Result<(), Problem> {
         let parameters = parameters.iter();
         let parameters = parameters.map(|(name, value)| ((*name).to_owned(), (*value).to_owned()));
@@ -112,13 +118,13 @@ impl Audited {
         {
             return match self.is_change {
                 true => Err(access::too_many(refused)),
-                // It is done, and logged as what is refused: only a few.
+                // Reads still execute, but their log lines are throttled like rejections.
                 false => Ok(()),
             };
         }
         if self.is_change {
             let now = context.clock.now();
-            // Its cause is in the log of the process.
+            // The cause is already in the process log.
             self.log.requested(now, &self.call).await.map_err(|_| {
                 Problem::unavailable(
                     "this node cannot write to its audit log, which is required for \
@@ -191,7 +197,7 @@ impl Audited {
             .refused(api.region.context().clock.now(), self.call, source);
     }
 
-    /// It was answered. `made` is a key that did not have a name before.
+    /// Logs the outcome. `made` is the ID of the access key that the request created, if any.
     pub(crate) async fn end(mut self: Box<Self>, api: &Api, status: StatusCode, made: Option<AccessKeyId>) {
         if let Some(id) = made {
             self.call.resource = id.to_string();
@@ -308,8 +314,8 @@ fn call_of(api: &Api, found: &Found<'_>, parts: &Parts, trace: Option<&TraceCont
     }
 }
 
-/// The names in the path, with slashes between them, each written in one way. What is to name a key and does not may be a secret that was
-/// pasted to the wrong place.
+/// Joins the path parameters with slashes, in canonical encoding. An invalid access key ID is
+/// redacted because it may be a secret pasted by mistake.
 fn resource(found: &Found<'_>) -> String {
     let is_of_keys = found.endpoint.path.starts_with("/v1/cluster/keys/");
     let names = found.names.iter().take(found.endpoint.names).copied();

@@ -1,4 +1,5 @@
-//! Tests of what the audit log is told of requests, over the surface. Time passes here: the log has a thread of its own.
+//! Tests of audit logging for HTTP requests. They use real time because the log runs on a separate
+//! thread.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -16,7 +17,7 @@ use crate::model::limits;
 use crate::node::NodePorts;
 use crate::node::kit::{ports_on, surface};
 
-/// Ports of a node that has its log in a folder.
+/// Returns ports for a node that writes its audit log under `data`.
 pub(super) fn ports(data: &Path) -> (NodePorts, Arc<AuditLog>) {
     let node = "us-east-1".parse().unwrap();
     let log = Arc::new(AuditLog::start(data, node, Box::new(|| true)).unwrap());
@@ -32,7 +33,7 @@ async fn start(data: &Path) -> (TestServer, Arc<AuditLog>) {
     (TestServer::start_on(REGIONS, ports, surface()).await, log)
 }
 
-/// All that was logged so far.
+/// Returns the text logged so far.
 pub(super) async fn text(data: &Path, log: &AuditLog) -> String {
     log.head().await.unwrap();
     let text: Vec<u8> = read_files(data).unwrap().flat_map(Result::unwrap).collect();
@@ -43,7 +44,7 @@ fn field(line: &Value, name: &str) -> String {
     line[name].as_str().unwrap().to_owned()
 }
 
-/// What was done, to what, and what became of it.
+/// Formats a line's action, resource and outcome.
 fn told(line: &Value) -> String {
     ["action", "resource", "outcome"]
         .map(|name| field(line, name))
@@ -75,7 +76,7 @@ async fn requests_of_admins_are_logged_by_name_and_those_for_data_where_that_is_
     let pause = "POST /v1/cluster/links/eu-west/pause";
     server.send(pause, &headers, "").await.expect(204);
     server.body("PUT /v1/data/sh%6Fp", "{}").await.expect(200);
-    // Somebody has pasted a whole key.
+    // A full token pasted in place of the key ID must not leak into the log.
     let revoke = "POST /v1/cluster/keys/0123456789abcdef0123.secret/revoke";
     server.call(revoke).await.expect(400);
     server.call("GET /v1/cluster/nodes").await.expect(200);
@@ -159,7 +160,7 @@ async fn the_admins_of_a_tenant_do_not_fill_the_disk_with_lines() {
     let refused = node.send(&ada, change).await;
     refused.problem_saying(429, "too_many_requests", "your tenant's admins");
     node.send(&node.login, change).await.expect(200);
-    // What they read they are told all the same.
+    // Reads still succeed after the limit is reached.
     for _ in 0..2 * limits::AUDIT_REFUSALS_PER_MINUTE {
         node.send(&ada, "GET /v1/cluster/keys").await.expect(200);
     }

@@ -1,8 +1,8 @@
-//! Bodies of requests: read up to a limit and within a time, and JSON in them.
+//! Reads request bodies with size and time limits, and parses JSON bodies.
 //!
-//! Nothing is buffered before the announced length was held against the limit, and never more than the limit. What has arrived
-//! is counted, not what was announced. A body that nobody wanted is read to its end and thrown away, so that the client gets to
-//! read the answer.
+//! The declared length is checked before anything is buffered, and buffering never exceeds the
+//! limit. Admission control counts received bytes, not declared bytes. Unused bodies are drained so
+//! that the client can read the response.
 
 use std::time::Duration;
 
@@ -18,11 +18,10 @@ use crate::api::v1::data::errors;
 use crate::context::admissions::Admission;
 use crate::model::limits;
 
-/// What is reserved for a body in pieces at once, as a multiple of what is here: whoever announces much and sends little gets
-/// little.
+/// Maximum buffer reservation as a multiple of the bytes received so far. Prevents a client from
+/// reserving memory just by declaring a large body.
 const GROWTH: usize = 8;
 
-/// The body of a request.
 pub(crate) struct RequestBody {
     stream: Body,
     announced_bytes: Option<u64>,
@@ -30,17 +29,16 @@ pub(crate) struct RequestBody {
     credit: Duration,
     /// Total time spent waiting for the client.
     waited: Duration,
-    /// What has been read of it.
     arrived_bytes: u64,
-    /// The client has stalled: reading on would only wait.
+    /// Whether a read has timed out. Draining a stalled body would only wait again.
     stalls: bool,
-    /// Nothing more comes.
+    /// Whether the stream has ended or failed.
     finished: bool,
 }
 
 impl RequestBody {
-    /// A body. Within `timeout` all of it must be here, or as much as [`limits::CLIENT_BYTES_PER_SECOND_MIN`] asks for from
-    /// then on.
+    /// Wraps a body stream. The client gets `timeout` to send the body, and earns more time by
+    /// sustaining [`limits::CLIENT_BYTES_PER_SECOND_MIN`].
     pub(crate) fn new(stream: Body, timeout: Duration) -> Self {
         Self {
             announced_bytes: stream.size_hint().exact(),
@@ -53,11 +51,13 @@ impl RequestBody {
         }
     }
 
-    /// Reads all of it, and counts it for the request's admission as it arrives.
+    /// Reads the whole body, counting bytes against `admission` as they arrive.
     ///
     /// # Errors
-    /// 413 for more than `bytes_max`, announced or sent; 408 when it is too slow, 400 when it ends early, 503 where the node works
-    /// on as many bytes as it may.
+    /// - 400 if the body is truncated.
+    /// - 408 if the body arrives too slowly.
+    /// - 413 if the declared or actual size exceeds `bytes_max`.
+    /// - 503 if the node has reached its limit of in-flight bytes.
     pub(crate) async fn read(
         &mut self,
         admission: &Admission,
@@ -66,7 +66,7 @@ impl RequestBody {
     ) -> Result<Bytes, Problem> {
         let too_large = || Problem::too_large(what, bytes_max);
         let announced = usize::try_from(self.announced_bytes.unwrap_or(0)).map_err(|_| too_large())?;
-        // `>`: exactly the limit is allowed.
+        // The limit is inclusive.
         if announced > bytes_max {
             return Err(too_large());
         }
@@ -82,7 +82,7 @@ impl RequestBody {
             }
             admission.count_body(data.len()).map_err(errors::problem)?;
             if here == 0 {
-                // A body that comes in one piece is used as it came.
+                // Avoid copying a body that arrives in a single frame.
                 first = data;
                 continue;
             }
@@ -103,10 +103,11 @@ impl RequestBody {
         })
     }
 
-    /// The next piece of a body, which nobody counts; none at the end.
+    /// Returns the next data frame, or `None` at the end of the body. The bytes are not counted for
+    /// admission control.
     ///
     /// # Errors
-    /// 408 when the body is too slow, 400 when it ends early.
+    /// 408 if the body arrives too slowly, or 400 if it is truncated.
     pub(crate) async fn piece(&mut self, what: &str) -> Result<Option<Bytes>, Problem> {
         if self.finished {
             return Ok(None);
@@ -129,13 +130,13 @@ impl RequestBody {
         Ok(data)
     }
 
-    /// The next piece of data, however long it takes.
+    /// Returns the next data frame, without a timeout.
     async fn next_data(&mut self, what: &str) -> Result<Option<Bytes>, Problem> {
         while !self.finished {
             match self.stream.frame().await {
                 None => self.finished = true,
                 Some(Ok(frame)) => {
-                    // One of known length ends with its last piece.
+                    // A body of known length ends with its last data frame.
                     self.finished = self.stream.is_end_stream();
                     if let Ok(data) = frame.into_data() {
                         return Ok(Some(data));
@@ -152,15 +153,16 @@ impl RequestBody {
         Ok(None)
     }
 
-    /// Whether some of it may still come. The HTTP library would skip it and begin with the next request before the answer to
-    /// this one is written, so the answer must be the last on its connection.
+    /// Returns whether more body data may arrive. If so, the response must close the connection,
+    /// because the HTTP library would otherwise skip the data and start the next request before
+    /// this response is written.
     pub(crate) fn is_unread(&self) -> bool {
         !self.finished
     }
 
-    /// Reads and throws away what is left, within limits.
+    /// Drains the rest of the body, up to a size and time limit.
     pub(crate) async fn discard(&mut self, headers: &HeaderMap) {
-        // Who sends `Expect: 100-continue` sends nothing until it is asked to.
+        // With `Expect: 100-continue`, the client withholds the body until the server requests it.
         if self.stalls || headers.contains_key(header::EXPECT) {
             return;
         }
@@ -174,7 +176,7 @@ impl RequestBody {
                 }
             }
         };
-        // The answer is sent either way; this only made it likelier to be read.
+        // The response is sent either way. Draining only improves the chance that it is read.
         let _ = tokio::time::timeout(limit, reading).await;
     }
 }
@@ -188,10 +190,10 @@ fn too_slow(what: &str, bytes: u64, waited: Duration) -> Problem {
     Problem::new(Code::RequestTimeout, detail).with("committed_locally", false.into())
 }
 
-/// Parses JSON, whatever the `Content-Type`.
+/// Parses JSON regardless of `Content-Type`.
 ///
 /// # Errors
-/// 400 with the place of the mistake.
+/// 400 with the line and column of the error.
 pub(crate) fn parse_json<'a, T: Deserialize<'a>>(body: &'a [u8]) -> Result<T, Problem> {
     serde_json::from_slice(body).map_err(|error| {
         let (line, column) = (error.line(), error.column());
@@ -200,10 +202,10 @@ pub(crate) fn parse_json<'a, T: Deserialize<'a>>(body: &'a [u8]) -> Result<T, Pr
     })
 }
 
-/// Parses a JSON object. Serde alone would take an array of the fields' values for it.
+/// Parses a JSON object. Unlike plain serde, rejects an array of field values.
 ///
 /// # Errors
-/// As [`parse_json`].
+/// Same as [`parse_json`].
 pub(crate) fn parse_object<'a, T: Deserialize<'a>>(body: &'a [u8]) -> Result<T, Problem> {
     let first = body.iter().find(|byte| !byte.is_ascii_whitespace());
     if first == Some(&b'[') {
@@ -213,7 +215,8 @@ pub(crate) fn parse_object<'a, T: Deserialize<'a>>(body: &'a [u8]) -> Result<T, 
     parse_json(body)
 }
 
-/// Tells null from a field that is not there, which has to be the default.
+/// Deserializes `null` as `Some(None)` to distinguish it from a missing field. The field must be
+/// marked `#[serde(default)]`.
 pub(crate) fn given<'de, T: Deserialize<'de>, D: Deserializer<'de>>(
     deserializer: D,
 ) -> Result<Option<Option<T>>, D::Error> {
@@ -277,7 +280,7 @@ mod tests {
             }
             (sent < 2).then_some((Ok::<_, std::io::Error>(Bytes::from(vec![b'x'; PIECE])), sent + 1))
         });
-        // The first piece has earned its client another second.
+        // The first frame earns the client another second.
         let pieces = Body::from_stream(pieces);
         let mut body = RequestBody::new(pieces, Duration::from_millis(100));
         assert_eq!(read(&mut body, 1 << 20).await.unwrap().len(), 2 * PIECE);

@@ -1,5 +1,7 @@
-//! The way of a request: find its endpoint, check whether its client may ask that, run the handler, turn errors and panics into problems,
-//! finish the body, tell the observer; meanwhile the audit log hears of it. No handler runs outside of it.
+//! The request pipeline, which every handler runs in.
+//!
+//! Routes and authorizes the request, runs the handler, converts errors and panics to problem
+//! responses, drains the body and notifies the observer. Also records the request in the audit log.
 
 use std::any::Any;
 use std::convert::Infallible;
@@ -32,7 +34,7 @@ use crate::model::access::{AccessKeyId, Principal};
 use crate::model::session::Consistency;
 use crate::model::trace::TraceContext;
 
-/// Answers any request.
+/// Handles one request from routing to response.
 pub(crate) async fn dispatch(api: Arc<Api>, request: Request) -> Result<Response<Body>, Infallible> {
     let api = &*api;
     let started = Instant::now();
@@ -49,10 +51,10 @@ pub(crate) async fn dispatch(api: Arc<Api>, request: Request) -> Result<Response
     };
     let mut trail = Trail::new(api, found, &parts, routed.trace);
     let answered = {
-        // Pinned where it is made: it is large, and each move would copy it.
+        // The future is large, so pin it in place to avoid copying it.
         let running = pin!(run(api, &parts, routed, &mut body, &mut trail));
         let running = running.instrument(traces::log_span(trace.as_ref()));
-        // A panic in a handler leaves nothing behind here: what handlers share is behind the region's own guards.
+        // Unwind safety: all state shared between handlers is protected by the region's guards.
         AssertUnwindSafe(running).catch_unwind().await
     };
     let mut response = response_of(answered, parts.uri.path());
@@ -72,7 +74,7 @@ pub(crate) async fn dispatch(api: Arc<Api>, request: Request) -> Result<Response
         response = without_body(response);
     }
     sandbox(response.headers_mut());
-    // An answer of another region says so.
+    // Responses served by another region already have this header.
     response
         .headers_mut()
         .entry(&ATOLL_REGION)
@@ -102,7 +104,7 @@ fn sandbox(headers: &mut HeaderMap) {
     );
 }
 
-/// Errors and panics become answers, too.
+/// Converts a handler's result or panic into a response.
 fn response_of(answered: thread::Result<Result<Response<Body>, Problem>>, path: &str) -> Response<Body> {
     match answered {
         Ok(Ok(response)) => response,
@@ -114,11 +116,11 @@ fn response_of(answered: thread::Result<Result<Response<Body>, Problem>>, path: 
     }
 }
 
-/// What is known of a request before its handler runs.
+/// Request state that is available before the handler runs.
 struct Routed<'a> {
     found: Option<Found<'a>>,
     verb: Option<Verb>,
-    /// Where its consistency level is noted.
+    /// Slot in which the handler records the consistency level.
     level: &'a OnceLock<Consistency>,
     trace: Option<&'a TraceContext>,
 }
@@ -131,7 +133,7 @@ async fn run(
     trail: &mut Trail<'_>,
 ) -> Result<Response<Body>, Problem> {
     let target = parts.uri.path_and_query().map_or("/", |target| target.as_str());
-    // Some proxies refuse such paths and others change them: nobody may depend on how.
+    // Proxies reject or rewrite such paths inconsistently, so clients must not rely on them.
     if !target.is_ascii() {
         let place = target.bytes().take_while(u8::is_ascii).count();
         return Err(Problem::invalid(format!(
@@ -159,7 +161,7 @@ async fn run(
     }
     let came = (&parts.headers, &parts.extensions);
     let context = access::check_policies(api, endpoint, &caller, came)?;
-    // Probes are answered whatever they say.
+    // Probes accept any query string.
     let query = match endpoint.handler {
         Handler::Probe(_) => Query::default(),
         _ => Query::parse(parts.uri.query(), endpoint.query)?,
@@ -222,7 +224,7 @@ fn method_not_allowed(method: &Method, path: &str) -> Problem {
     Problem::new(Code::MethodNotAllowed, detail).with_header(header::ALLOW, allow)
 }
 
-/// The answer to HEAD: all headers of the answer to GET, its length among them.
+/// Converts a GET response into a HEAD response with the same headers, including `Content-Length`.
 fn without_body(response: Response<Body>) -> Response<Body> {
     let (mut parts, body) = response.into_parts();
     let has_length = parts.status != StatusCode::NO_CONTENT && parts.status != StatusCode::NOT_MODIFIED;

@@ -1,8 +1,10 @@
-//! The table of endpoints. Method, path, who answers, what may be asked, and what the OpenAPI document says stand in one entry; each
-//! surface has its entries beside its handlers, and each type of record in its file.
+//! The endpoint table.
 //!
-//! Paths are matched before percent-decoding: literals as they are, names as any segment, also an empty one, so that
-//! whoever answers can say what is wrong with it.
+//! Each entry holds the method, path, handler, accepted parameters and OpenAPI documentation.
+//! Entries are defined next to their handlers, with one file per record type.
+//!
+//! Paths are matched before percent-decoding. Literals must match exactly. A path parameter matches
+//! any segment, even an empty one, so that the handler can return a specific error.
 
 use axum::body::Body;
 use axum::http::{Method, Response};
@@ -18,11 +20,11 @@ use crate::api::{Api, health};
 use crate::model::access::{Resource, Role};
 use crate::model::record::RecordType;
 
-/// The methods that some endpoint has.
+/// An HTTP method supported by at least one endpoint.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Verb {
     Get,
-    /// Goes wherever GET goes.
+    /// Routed like GET.
     Head,
     Put,
     Post,
@@ -32,7 +34,7 @@ pub(crate) enum Verb {
 impl Verb {
     pub(crate) const ALL: [Self; 5] = [Self::Get, Self::Head, Self::Put, Self::Post, Self::Delete];
 
-    /// The verb of a method; none for methods that no endpoint has.
+    /// Converts an HTTP method, or returns `None` if no endpoint supports it.
     pub(crate) fn of(method: &Method) -> Option<Self> {
         match *method {
             Method::GET => Some(Self::Get),
@@ -44,7 +46,7 @@ impl Verb {
         }
     }
 
-    /// Whether it may change something.
+    /// Returns whether the method can modify state.
     pub(crate) fn writes(self) -> bool {
         !matches!(self, Self::Get | Self::Head)
     }
@@ -60,37 +62,39 @@ impl Verb {
     }
 }
 
-/// Answers a request.
+/// An asynchronous request handler.
 pub(crate) type Run =
     for<'a> fn(&'a Api, &'a HttpRequest<'a>) -> BoxFuture<'a, Result<Response<Body>, Problem>>;
 
-/// Who answers.
+/// The kind of handler behind an endpoint.
 #[derive(Clone, Copy)]
 pub(crate) enum Handler {
-    /// The coordinator reads records of a type, and this shows them.
+    /// A read of one record type. The coordinator executes the read and the function renders the
+    /// result.
     Read(RecordType, Show),
-    /// This makes an operation of the request, and the coordinator carries it out. With the name that it has in batches; empty where
-    /// it has none.
+    /// A write. The function builds an operation, which the coordinator executes. The string is the
+    /// operation's name in batches, or empty if it has no such name.
     Write(RecordType, &'static str, Make),
-    /// Several writes at once.
+    /// A batch of writes.
     Batch,
-    /// As of records: refused while there is too much to do, and first if it can wait (`Atoll-Priority`). With its name in the audit log, as
-    /// those that follow.
+    /// A namespace request, with its audit action name. Like record requests, it is rejected under
+    /// overload, low-priority requests first (`Atoll-Priority`).
     Namespaces(&'static str, Run),
-    /// However much there is to do. What is answered is true only now.
+    /// A cluster administration request, with its audit action name. Served under any load and
+    /// never cached.
     Operators(&'static str, Run),
-    /// The same, about what each tenant has for itself: its admins get their own.
+    /// Like `Operators`, but for per-tenant resources. Tenant admins see only their tenant.
     Admins(&'static str, Run),
-    /// As of operators, and nothing that is asked is refused.
+    /// A probe that accepts any caller and query. Served under any load and never cached.
     Probe(Run),
 }
 
-/// What is in a body.
+/// The content type of a request or response body.
 #[derive(Clone, Copy)]
 pub(crate) enum Content {
     Nothing,
     Json(SchemaOf),
-    /// Whatever has this media type.
+    /// Arbitrary content of the given media type.
     Other(&'static str),
 }
 
@@ -98,7 +102,7 @@ pub(crate) const fn json<T: ToSchema>() -> Content {
     Content::Json(openapi::reference::<T>)
 }
 
-/// The body of a request: what errors call it, and its limit.
+/// Describes a request body: its label in error messages, size limit and content type.
 #[derive(Clone, Copy)]
 pub(crate) struct Payload {
     pub(crate) what: &'static str,
@@ -106,13 +110,13 @@ pub(crate) struct Payload {
     pub(crate) content: Content,
 }
 
-/// What a query or the headers may have, and what it is for.
+/// A query or header parameter, with its name and description.
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum Parameter {
     Text(&'static str, &'static str),
-    /// A whole number of at least 1.
+    /// A positive integer.
     Number(&'static str, &'static str),
-    /// One of these.
+    /// One of the listed values.
     Choice(&'static str, &'static str, &'static [&'static str]),
 }
 
@@ -132,33 +136,33 @@ const LIMIT: Parameter = Parameter::Number(
     "Maximum number of items to return. Defaults to 1000 and is capped at 10000",
 );
 
-/// Which members or fields are listed.
+/// Pagination parameters for listing set members or map fields.
 pub(crate) const PAGE: &[Parameter] = &[AFTER, LIMIT];
 
-/// Which keys are listed.
+/// Filter and pagination parameters for listing keys.
 pub(crate) const KEYS: &[Parameter] = &[
     Parameter::Text("prefix", "Returns only keys with this prefix"),
     AFTER,
     LIMIT,
 ];
 
-/// An entry of the table.
+/// An entry in the endpoint table.
 #[derive(Clone, Copy)]
 pub(crate) struct Endpoint {
     pub(crate) verb: Verb,
-    /// With names in braces.
+    /// Path template, with parameters in braces.
     pub(crate) path: &'static str,
-    /// How many these are, and what stands around them.
+    /// Number of path parameters. `literals` holds the text around them.
     pub(crate) names: usize,
     pub(crate) literals: [&'static str; 4],
     pub(crate) handler: Handler,
-    /// For people. The first line says what it does.
+    /// OpenAPI description. The first line is the summary.
     pub(crate) about: &'static str,
     pub(crate) query: &'static [Parameter],
-    /// Those that only it looks at.
+    /// Request headers specific to this endpoint.
     pub(crate) headers: &'static [Parameter],
     pub(crate) payload: Option<Payload>,
-    /// Answers that are no errors, or that no other endpoint gives: status, meaning, and body.
+    /// Success responses and endpoint-specific errors, as status, description and body.
     pub(crate) answers: [Option<(u16, &'static str, Content)>; 3],
 }
 
@@ -192,7 +196,7 @@ impl Endpoint {
         }
     }
 
-    /// The keys of a type of record.
+    /// Creates the endpoint that lists the keys of a record type.
     pub(crate) const fn keys(path: &'static str, record_type: RecordType) -> Self {
         let handler = Handler::Read(record_type, data::keys);
         Self::new(
@@ -233,13 +237,15 @@ impl Endpoint {
         self
     }
 
-    /// Whether it answers such requests.
+    /// Returns whether the endpoint serves `verb`. GET endpoints also serve HEAD.
     pub(crate) fn has(&self, verb: Verb) -> bool {
         self.verb == verb || (self.verb, verb) == (Verb::Get, Verb::Head)
     }
 
-    /// The role that it takes, and whether it is about the cluster or about what each tenant has; none where everybody may ask. Without a
-    /// word here no new kind of handler compiles. docs/security.md has the same, route by route, and a test compares them.
+    /// Returns the required role and its scope (cluster or tenant), or `None` for public endpoints.
+    ///
+    /// The match is exhaustive so that every new handler kind must declare a role. A test compares
+    /// the result with the route table in docs/security.md.
     pub(crate) fn needs(&self) -> Option<(Role, Resource<'static>)> {
         match self.handler {
             Handler::Read(..) => Some((Role::Reader, Resource::Tenant)),
@@ -252,17 +258,18 @@ impl Endpoint {
         }
     }
 
-    /// Whether the first name in its path is that of a namespace.
+    /// Returns whether the first path parameter is a namespace.
     pub(crate) fn is_in_namespace(&self) -> bool {
         self.literals[0] == "/v1/data/"
     }
 
-    /// What it does, as the audit log names it: `register.put`. Such names stay when paths change.
+    /// Returns the audit log action name, such as `register.put`. Action names are stable across
+    /// path changes.
     pub(crate) fn action(&self) -> String {
         let (record_type, name) = match self.handler {
             Handler::Read(record_type, _) if self.names == 1 => (record_type, "list"),
             Handler::Read(record_type, _) => (record_type, "get"),
-            // A member or a field, which batches name in another way.
+            // Writes to a single member or field have no batch operation name.
             Handler::Write(record_type, "", _) if self.verb == Verb::Delete => (record_type, "delete"),
             Handler::Write(record_type, "", _) => (record_type, "put"),
             Handler::Write(record_type, name, _) => (record_type, name),
@@ -275,7 +282,8 @@ impl Endpoint {
         format!("{}.{name}", record_type.name())
     }
 
-    /// Whether what it is about has an entity tag, and so preconditions: a record that is one row, a member or a field.
+    /// Returns whether the resource has an entity tag and therefore supports preconditions. True
+    /// for single-row records, set members and map fields.
     pub(crate) fn has_entity_tag(&self) -> bool {
         match self.handler {
             Handler::Read(record_type, _) | Handler::Write(record_type, ..) => {
@@ -285,7 +293,8 @@ impl Endpoint {
         }
     }
 
-    /// Whether it is about a single register: these alone can have siblings.
+    /// Returns whether the endpoint addresses a single register, the only resource that can have
+    /// siblings.
     pub(crate) fn is_register(&self) -> bool {
         let is_of_registers = matches!(
             self.handler,
@@ -294,7 +303,7 @@ impl Endpoint {
         is_of_registers && self.has_entity_tag()
     }
 
-    /// The raw segments that stand for the names in its path; none if this is another path.
+    /// Returns the raw path parameters, or `None` if `path` does not match the template.
     fn names_in<'a>(&self, path: &'a str) -> Option<[&'a str; 3]> {
         let mut names = [""; 3];
         let mut rest = path.strip_prefix(self.literals[0])?;
@@ -307,28 +316,30 @@ impl Endpoint {
     }
 }
 
-/// The table. Records come first, since they are asked for most.
+/// Returns the sections of the endpoint table. Record endpoints come first because they are
+/// requested most often.
 fn parts() -> impl Iterator<Item = &'static [Endpoint]> {
     let others = [cluster::ENDPOINTS, health::ENDPOINTS];
     data::ENDPOINTS.iter().copied().chain(others)
 }
 
-/// All of it.
+/// Iterates over all endpoints.
 pub(crate) fn all() -> impl Iterator<Item = &'static Endpoint> {
     parts().flatten()
 }
 
-/// What a request leads to.
+/// The result of routing a request.
 #[derive(Clone, Copy)]
 pub(crate) struct Found<'a> {
     pub(crate) endpoint: &'static Endpoint,
-    /// Its place in the table.
+    /// Index in the endpoint table.
     pub(crate) place: usize,
-    /// The raw segments that stand for its names, in order; the others are empty.
+    /// Raw path parameters, in order. Unused slots are empty.
     pub(crate) names: [&'a str; 3],
 }
 
-/// The endpoint of a method and a raw path. Where the path has none with that method: another one of its endpoints.
+/// Finds the endpoint for a method and raw path. If the path does not support the method, returns
+/// another endpoint with that path.
 pub(crate) fn find(verb: Option<Verb>, path: &str) -> Option<Found<'_>> {
     let verb = match verb {
         Some(Verb::Head) => Some(Verb::Get),

@@ -1,7 +1,7 @@
-//! Names of the contract's headers, and what requests for data ask for with them.
+//! API header names, and parsing of the headers of data requests.
 //!
-//! A level or guarantee that this version cannot give is refused by name; leaving a header unread would be a silent
-//! 2xx.
+//! Unsupported consistency levels and guarantees are rejected explicitly. Ignoring the header would
+//! return a 2xx without providing the guarantee.
 
 use std::time::Duration;
 
@@ -18,51 +18,53 @@ use crate::model::limits;
 use crate::model::record::Version;
 use crate::model::session::{Consistency, SessionToken};
 
-/// The level that was met.
+/// The consistency level that was met.
 pub(crate) static ATOLL_CONSISTENCY: HeaderName = HeaderName::from_static("atoll-consistency");
-/// What the client has seen.
+/// Session token covering the writes that the client has observed.
 pub(crate) static ATOLL_SESSION: HeaderName = HeaderName::from_static("atoll-session");
-/// The home that was asked is no longer one, and has done nothing.
+/// Indicates that the contacted region is no longer the home region and did not execute the
+/// request.
 pub(crate) static ATOLL_HOME_MOVED: HeaderName = HeaderName::from_static("atoll-home-moved");
-/// How old what was read can be.
+/// Upper bound on the staleness of a read, in milliseconds.
 pub(crate) static ATOLL_STALENESS_MS: HeaderName = HeaderName::from_static("atoll-staleness-ms");
-/// Marks an answer that was decided when the request was first sent.
+/// Marks a response as a replay of the outcome of an earlier attempt.
 pub(crate) static IDEMPOTENT_REPLAYED: HeaderName = HeaderName::from_static("idempotent-replayed");
 /// The versions of a register that the client has seen.
 pub(crate) static ATOLL_CONTEXT: HeaderName = HeaderName::from_static("atoll-context");
-/// The version that was written or shown.
+/// The version that was written or read.
 pub(crate) static ATOLL_VERSION: HeaderName = HeaderName::from_static("atoll-version");
-/// Which node of the region that answered leads what was asked for.
+/// The node that leads the requested partition in the responding region.
 pub(crate) static ATOLL_LEADER: HeaderName = HeaderName::from_static("atoll-leader");
 /// The trace that a request is part of (W3C Trace Context).
 pub(crate) static TRACEPARENT: HeaderName = HeaderName::from_static("traceparent");
-/// Who answered.
+/// The region that served the request.
 pub(crate) static ATOLL_REGION: HeaderName = HeaderName::from_static("atoll-region");
 
-/// What a request for data asks for. Each header is looked at once, since most requests have few.
+/// Parsed headers of a data request. Most requests have few headers, so they are parsed in one
+/// pass.
 #[derive(Debug, Default)]
 pub(crate) struct DataHeaders {
-    /// None leaves it to the namespace.
+    /// Requested consistency level. `None` uses the namespace default.
     pub(crate) level: Option<Consistency>,
-    /// None leaves it to the settings.
+    /// Requested timeout. `None` uses the configured default.
     pub(crate) timeout: Option<Duration>,
     pub(crate) staleness_max: Option<Duration>,
     pub(crate) idempotency_key: Option<IdempotencyKey>,
     pub(crate) session: SessionToken,
-    /// By a region that has what the session has seen.
+    /// Whether the request may be forwarded to a region that has caught up with the session.
     pub(crate) may_answer_elsewhere: bool,
     pub(crate) conditions: ReadConditions,
     /// The versions of a register that the client has read.
     pub(crate) context: Option<Vec<Version>>,
-    /// A region that has trouble refuses it first.
+    /// Low-priority requests are shed first when the region is degraded.
     pub(crate) is_low_priority: Option<bool>,
 }
 
 impl DataHeaders {
-    /// Reads them.
+    /// Parses the request headers.
     ///
     /// # Errors
-    /// 400, which says what would be right.
+    /// 400 for an invalid header. The message describes the valid values.
     pub(crate) fn parse(api: &Api, http: &HttpRequest<'_>) -> Result<Self, Problem> {
         let mut asked = Self::default();
         for (name, value) in http.headers {
@@ -137,10 +139,10 @@ impl DataHeaders {
         Ok(())
     }
 
-    /// Refuses what can wait while the region has trouble.
+    /// Rejects low-priority requests while the region is shedding load.
     ///
     /// # Errors
-    /// 503 `overloaded` with `Retry-After`. Nothing was done.
+    /// 503 `overloaded` with `Retry-After`. The request has no effect.
     pub(crate) fn check_priority(&self, api: &Api) -> Result<(), Problem> {
         if self.is_low_priority != Some(true) {
             return Ok(());
@@ -178,8 +180,8 @@ pub(crate) fn sessions(api: &Api, headers: &HeaderMap) -> Result<SessionToken, P
     Ok(merged)
 }
 
-/// Takes what can only be said once. Where it is said twice differently, a proxy may have added one, and the weaker guarantee may be the
-/// one that is looked at.
+/// Stores a single-valued header and rejects conflicting values. A proxy may have added one of
+/// them, and picking either could weaken the requested guarantee.
 fn once<T: PartialEq>(slot: &mut Option<T>, value: T, name: &HeaderName) -> Result<(), Problem> {
     if slot.as_ref().is_some_and(|before| *before != value) {
         return Err(given_twice(name));
@@ -214,7 +216,7 @@ fn not_among(name: &HeaderName, given: &str, known: &str) -> Problem {
 }
 
 fn milliseconds(name: &HeaderName, given: &str, ms_max: u64) -> Result<Duration, Problem> {
-    // `parse` alone would take a sign.
+    // `parse` alone would accept a leading `+`.
     let has_digits_only = given.bytes().all(|byte| byte.is_ascii_digit());
     match given.parse::<u64>() {
         Ok(ms) if has_digits_only && (1..=ms_max).contains(&ms) => Ok(Duration::from_millis(ms)),
@@ -225,10 +227,10 @@ fn milliseconds(name: &HeaderName, given: &str, ms_max: u64) -> Result<Duration,
     }
 }
 
-/// What a token has seen.
+/// Decodes and validates a session token.
 ///
 /// # Errors
-/// 400 for what is no token of this cluster, and for one that would be waited for in vain.
+/// 400 if the token is not valid for this cluster, or is too far in the future to wait for.
 fn session(api: &Api, given: &str) -> Result<SessionToken, Problem> {
     let token = api.region.read_session(given);
     let token = token.map_err(|error| Problem::invalid(format!("the header Atoll-Session {error}")))?;
@@ -241,7 +243,7 @@ fn session(api: &Api, given: &str) -> Result<SessionToken, Problem> {
     Ok(token)
 }
 
-/// What says that the body is not the value itself is refused: nothing is unpacked or put together here.
+/// Rejects encoded and partial bodies, which the API neither decompresses nor reassembles.
 fn refuse_encoding(name: &HeaderName, given: &str) -> Result<(), Problem> {
     if given.eq_ignore_ascii_case("identity") {
         return Ok(());
@@ -252,10 +254,10 @@ fn refuse_encoding(name: &HeaderName, given: &str) -> Result<(), Problem> {
     )))
 }
 
-/// The value of a header that can have only one; none if it is not given.
+/// Returns the value of a single-valued header, or `None` if it is absent.
 ///
 /// # Errors
-/// 400 where it is given twice with different values.
+/// 400 if the header is repeated with different values.
 pub(crate) fn single<'a>(
     headers: &'a HeaderMap,
     name: &HeaderName,
@@ -268,10 +270,10 @@ pub(crate) fn single<'a>(
     Ok(first)
 }
 
-/// A header's value as text.
+/// Returns a header value as a string.
 ///
 /// # Errors
-/// 400 unless it is visible ASCII.
+/// 400 unless the value is visible ASCII.
 pub(crate) fn text<'a>(name: &HeaderName, value: &'a HeaderValue) -> Result<&'a str, Problem> {
     value.to_str().map_err(|_| {
         Problem::invalid(format!(
@@ -281,7 +283,7 @@ pub(crate) fn text<'a>(name: &HeaderName, value: &'a HeaderValue) -> Result<&'a 
     })
 }
 
-/// The name as the contract writes it: `Atoll-Timeout-Ms`.
+/// Returns a header name in its documented capitalization, such as `Atoll-Timeout-Ms`.
 pub(crate) fn shown_name(name: &HeaderName) -> String {
     let capitalised = |word: &str| {
         let (first, rest) = word.split_at(word.len().min(1));

@@ -1,4 +1,4 @@
-//! A request as handlers see it.
+//! The request type passed to handlers.
 
 use std::sync::OnceLock;
 
@@ -19,44 +19,45 @@ use crate::model::request::{Action, Request};
 use crate::model::session::Consistency;
 use crate::model::trace::TraceContext;
 
-/// A request.
+/// A routed and authenticated request.
 #[derive(Clone, Copy)]
 pub(crate) struct HttpRequest<'a> {
     pub(crate) endpoint: &'static Endpoint,
-    /// That of the endpoint, or HEAD.
+    /// The endpoint's method, or HEAD.
     pub(crate) verb: Verb,
-    /// Path and query, raw.
+    /// Raw path and query.
     pub(crate) target: &'a str,
-    /// The path, raw.
+    /// Raw path.
     pub(crate) path: &'a str,
     pub(crate) query: &'a Query,
-    /// The names in the path, raw, in its order.
+    /// Raw path parameters, in order.
     pub(crate) names: [&'a str; 3],
-    /// The namespace that whoever asks means by the first one, if it names one.
+    /// The namespace in the path, if any, resolved for the caller's tenant.
     pub(crate) namespace: Option<&'a Namespace>,
     pub(crate) headers: &'a HeaderMap,
-    /// The consistency level, once it is known: what requests are counted by.
+    /// The consistency level, once resolved. Used as a metric label.
     pub(crate) level: &'a OnceLock<Consistency>,
-    /// The span of the request, if it is followed.
+    /// The request's span, if it is traced.
     pub(crate) trace: Option<&'a TraceContext>,
-    /// Who asks. They may, but see only what they may read.
+    /// The caller, which has passed the role check. Handlers must still filter out data that it may
+    /// not read.
     pub(crate) caller: &'a Caller,
-    /// What the policies of their key look at; none where it has none.
+    /// Policy evaluation context. `None` if the caller's access key has no policies.
     pub(crate) context: Option<&'a RequestContext>,
-    /// The body of a write of data; of all else it is not read.
+    /// The request body. Empty unless the endpoint declares a payload.
     pub(crate) body: &'a Bytes,
-    /// The right to have it worked on; none of what is answered however much there is to do.
+    /// The admission permit. `None` for endpoints that are served under any load.
     pub(crate) admission: Option<&'a Admission>,
 }
 
-/// What has no body.
+/// Placeholder for requests without a body.
 pub(crate) static NO_BODY: Bytes = Bytes::new();
 
 impl<'a> HttpRequest<'a> {
-    /// A request for records or namespaces, on behalf of whoever asks.
+    /// Builds a record or namespace request on behalf of the caller.
     ///
     /// # Errors
-    /// 403 where a policy of their key forbids it.
+    /// 403 if a policy of the caller's access key denies the request.
     pub(crate) fn request(
         &self,
         api: &Api,
@@ -68,7 +69,7 @@ impl<'a> HttpRequest<'a> {
             context: self.context.cloned().map(Box::new),
             ..Request::new(namespace, action)
         };
-        // What their role forbids was refused before anything was read.
+        // The role was checked before the request was read, so only policies remain.
         if self.context.is_some() {
             let authorized = api.region.context().authorize(&request, &PolicyBudget::default());
             authorized.map_err(errors::problem)?;
@@ -76,15 +77,15 @@ impl<'a> HttpRequest<'a> {
         Ok(request)
     }
 
-    /// The namespace in the path.
+    /// Returns the namespace in the path.
     ///
     /// # Errors
-    /// 500 where it has none, which the table of endpoints rules out.
+    /// 500 if the path has no namespace, which the endpoint table rules out.
     pub(crate) fn namespace(&self) -> Result<&'a Namespace, Problem> {
         self.namespace.ok_or_else(Problem::internal)
     }
 
-    /// A part in the request's admission, for who goes on working when the client has gone.
+    /// Clones the admission permit, for work that may continue after the client disconnects.
     pub(crate) fn admission(&self) -> Admission {
         let admission = self.admission;
         admission

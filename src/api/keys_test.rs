@@ -1,4 +1,4 @@
-//! Tests of the life of a key of a client, over the surface.
+//! Tests of the access key lifecycle through the HTTP API.
 
 use std::time::Duration;
 
@@ -84,7 +84,7 @@ async fn who_writes_records_without_auth_key_neither_raises_a_key_nor_brings_one
         .await
         .problem(401, "unauthenticated");
     assert_eq!(node.record(id), first);
-    // For nodes that start later.
+    // The node restores the valid record for nodes that start later.
     tokio::time::sleep(Duration::from_secs(2)).await;
     let context = node.server.node.context();
     let written = node.auth_key().verify(id, &node.record(id)).unwrap();
@@ -102,7 +102,7 @@ async fn a_revoked_key_does_not_come_back_though_all_nodes_are_restarted() {
     let revoke = format!("POST /v1/cluster/keys/{id}/revoke");
     node.send(&node.login, &revoke).await.expect(200);
     node.write_elsewhere(id, Some(first.clone())).await;
-    // Before anybody has written it again.
+    // Restart before the revocation is written back.
     assert_eq!(node.record(id), first);
     let node = node.restarted().await;
     node.send(&key, "GET /v1/data")
@@ -168,7 +168,7 @@ async fn a_region_that_hears_no_other_one_for_long_goes_by_no_key() {
     assert_eq!(keys_good_for(), Duration::ZERO);
     let answer = node.send(&key, "GET /v1/data").await;
     answer.problem_saying(503, "unavailable", "max_iam_age_ms");
-    // Whoever has auth.key can still look after it.
+    // Operators can still log in with auth.key.
     node.send(&node.login, "GET /v1/data").await.expect(200);
     node.server.hear(1);
     node.send(&key, "GET /v1/data").await.expect(200);

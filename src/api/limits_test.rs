@@ -1,4 +1,4 @@
-//! Tests of how much may be asked with a key, over the surface of a node.
+//! Tests of per-key and per-tenant rate and concurrency limits through the HTTP API.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -21,7 +21,7 @@ use crate::node::kit::{ports_on, surface};
 
 const PUT: &str = "PUT /v1/data/shop/registers/k";
 
-/// Another region passes on a request that it was sent with a key; whether it is answered.
+/// Simulates another region forwarding a request that was authenticated with `key`.
 async fn pass_on(node: &Guarded, key: &str) -> Result<(), RegionError> {
     let shop: Namespace = "shop".parse().unwrap();
     let request = Request {
@@ -39,7 +39,7 @@ async fn a_key_may_be_used_as_often_as_its_limit_says() {
     for _ in 0..3 {
         node.send(&key, PUT).await.expect(204);
     }
-    // Also what it may not do.
+    // The limit also applies to forbidden requests.
     for target in [PUT, "GET /v1/data", "GET /v1/cluster/keys"] {
         let answer = node.send(&key, target).await;
         answer.problem_saying(429, "too_many_requests", "atoll key limit");
@@ -47,7 +47,7 @@ async fn a_key_may_be_used_as_often_as_its_limit_says() {
     }
     let admissions = &node.server.node.context().admissions;
     assert_eq!(admissions.refused(NotAdmitted::Rate), 3);
-    // It was counted where the client has sent it.
+    // Forwarded requests were already counted in the region that received them.
     assert_eq!(pass_on(&node, &key).await, Ok(()));
     node.send(&key, "GET /health/live").await.expect(200);
     for key in [&other, &node.login] {
@@ -150,7 +150,7 @@ async fn who_shows_no_key_shares_a_limit_with_all_others_who_show_none() {
 async fn a_client_that_hangs_leaves_most_of_the_node_to_the_others() {
     let node = Guarded::start(None).await;
     let (key, other) = (node.key("role=writer").await, node.key("role=writer").await);
-    // Its place is free again.
+    // A completed request releases its permit.
     let get = "GET /v1/data/shop/registers/k";
     node.send(&key, get).await.expect(404);
     let context = node.server.node.context();

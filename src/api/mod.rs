@@ -1,11 +1,20 @@
-//! The HTTP surface (contract v1): turns requests into calls of [`LocalRegion`] and what comes back into answers.
+//! The HTTP API (contract v1). Translates requests into [`LocalRegion`] calls and their results
+//! into responses.
 //!
-//! One folder per surface: `v1` with `data` and `cluster`, `health`, and `s3`, which has a protocol and a port of its own. Beside them is what
-//! all share: `endpoints` (the table of what there is), `dispatch` (the way of a request), `access` (who may ask what), `audit` (who has asked what),
-//! `path`, `query`, `headers` and `body` (parsing at the edge), `problem` (errors as RFC 9457), `openapi` (the document), `server` (the sockets).
+//! Each API has a directory: `v1` (with `data` and `cluster`), `health`, and `s3`, which uses a
+//! separate protocol and port. The other modules are shared:
 //!
-//! Decides nothing about data: `node` serves the surface. A guarantee that cannot be given is an
-//! error, never a silent 2xx.
+//! - `endpoints`: the endpoint table
+//! - `dispatch`: the request pipeline
+//! - `access`: authentication and authorization
+//! - `audit`: audit logging
+//! - `path`, `query`, `headers` and `body`: request parsing
+//! - `problem`: RFC 9457 error responses
+//! - `openapi`: the OpenAPI document
+//! - `server`: listeners and connections
+//!
+//! This layer is served by `node` and makes no decisions about data. A guarantee that cannot be met
+//! always produces an error, never a 2xx.
 
 mod access;
 #[cfg(test)]
@@ -73,26 +82,26 @@ pub(crate) use v1::data::siblings::{parse_context, text_of};
 
 pub use observer::{IgnoreRequests, ObservedRequest, RequestKind, RequestObserver};
 
-/// What the surface needs besides the region.
+/// Settings and dependencies of the HTTP API.
 #[derive(Clone)]
 pub struct ApiSettings {
-    /// Tells what has expired and when something will.
+    /// Clock used to compute and check expiration times.
     pub clock: Arc<dyn Clock>,
-    /// How long a write waits for its outcome when the request names no time.
+    /// Default time to wait for the outcome of a write.
     pub write_timeout: Duration,
-    /// How long the body of a request may take to arrive.
+    /// Timeout for receiving a request body.
     pub body_timeout: Duration,
-    /// Where clients find the S3 of this node; none where it serves none.
+    /// URL of this node's S3 endpoint. `None` if S3 is disabled.
     pub s3_url: Option<String>,
-    /// Under what domain buckets are hosts, over S3; none where paths alone name them.
+    /// Base domain for virtual-hosted-style S3 requests. `None` allows only path-style requests.
     pub s3_domain: Option<String>,
-    /// Whether the name of a bucket is given once in the whole cluster, and not once in each tenant.
+    /// Whether bucket names are unique across the cluster rather than per tenant.
     pub s3_global_names: bool,
-    /// Over S3, new buckets take access control lists where nobody says anything of that.
+    /// Whether new S3 buckets have ACLs enabled by default.
     pub s3_acls: bool,
-    /// Is told of every answered request.
+    /// Notified of every completed request.
     pub observer: Arc<dyn RequestObserver>,
-    /// Follows requests; none follows none.
+    /// Request tracer. `None` disables tracing.
     pub tracer: Option<Arc<Tracer>>,
 }
 
@@ -106,7 +115,7 @@ impl std::fmt::Debug for ApiSettings {
 }
 
 impl ApiSettings {
-    /// The settings by the contract: writes wait 5 s, requests are not observed.
+    /// Returns the default settings: a 5 s write timeout and no request observer.
     #[must_use]
     pub fn new(clock: Arc<dyn Clock>) -> Self {
         Self {
@@ -123,18 +132,19 @@ impl ApiSettings {
     }
 }
 
-/// What handlers work with.
+/// State shared by all handlers.
 pub(crate) struct Api {
     region: Arc<LocalRegion>,
     objects: Objects,
     settings: ApiSettings,
-    /// `Atoll-Region` of every answer.
+    /// Default value of the `Atoll-Region` response header.
     region_header: HeaderValue,
     /// The OpenAPI document.
     document: Bytes,
 }
 
-/// The whole surface over one region. It answers every path by itself, so nothing can be merged into it.
+/// The complete HTTP service of one region. It handles every path, so no other routes can be merged
+/// into it.
 #[derive(Clone)]
 pub struct Surface(Arc<Api>);
 
@@ -145,7 +155,6 @@ impl std::fmt::Debug for Surface {
 }
 
 impl Surface {
-    /// The surface over `region`.
     pub(crate) fn new(region: Arc<LocalRegion>, objects: Objects, settings: ApiSettings) -> Self {
         let region_header = answer::region_header(region.region());
         Self(Arc::new(Api {
@@ -158,8 +167,9 @@ impl Surface {
     }
 }
 
-/// Without a router around it, which would be looked through for each request: paths are matched in raw form, since `%2F` in a
-/// key is no separator and malformed percent-encoding must be told apart from an unknown path.
+/// Uses no external router, which would add a lookup to every request. Paths are matched before
+/// decoding, because `%2F` in a key is not a separator and malformed percent-encoding must be
+/// distinguished from an unknown path.
 impl Service<Request> for Surface {
     type Response = Response<Body>;
     type Error = Infallible;

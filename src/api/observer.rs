@@ -7,17 +7,17 @@ use axum::http::StatusCode;
 use crate::api::endpoints::{self, Verb};
 use crate::model::session::Consistency;
 
-/// What requests are counted by: endpoint, method and consistency level. There are only so many, and each has a place, so
-/// that counting looks nothing up.
+/// The metric labels of a request: endpoint, method and consistency level. Each combination has a
+/// dense index, so counting needs no map lookup.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct RequestKind {
-    /// Its place in the table.
+    /// Index in the endpoint table.
     endpoint: Option<usize>,
     verb: Option<Verb>,
     level: Option<Consistency>,
 }
 
-/// One more than there are: for requests that have none of them.
+/// Number of methods, plus one slot for unsupported methods.
 const VERBS: usize = Verb::ALL.len() + 1;
 const LEVELS: usize = Consistency::ALL.len() + 1;
 
@@ -30,19 +30,19 @@ impl RequestKind {
         }
     }
 
-    /// Of a request over S3, which has a table of its own.
+    /// Returns the kind of an S3 request. S3 operations are not in the endpoint table.
     pub(crate) fn over_s3(verb: Option<Verb>) -> Self {
         Self::new(Some(endpoints::all().count()), verb, None)
     }
 
-    /// How many there are.
+    /// Returns the number of distinct kinds.
     #[must_use]
     pub fn count() -> usize {
-        // One for what has no endpoint, and one for S3.
+        // One extra slot for unmatched paths and one for S3.
         (endpoints::all().count() + 2) * VERBS * LEVELS
     }
 
-    /// The kind at a place below [`Self::count`].
+    /// Returns the kind with the given index, which must be less than [`Self::count`].
     #[must_use]
     pub fn at(place: usize) -> Self {
         Self {
@@ -52,7 +52,7 @@ impl RequestKind {
         }
     }
 
-    /// Its place.
+    /// Returns the dense index of this kind.
     #[must_use]
     pub fn place(self) -> usize {
         let endpoint = self.endpoint.map_or(0, |endpoint| endpoint + 1);
@@ -60,7 +60,8 @@ impl RequestKind {
             + place_of(&Consistency::ALL, self.level)
     }
 
-    /// The template of the path, such as `/v1/data/{namespace}/registers/{key}`; `s3` for all of S3, `unmatched` for paths that do not exist.
+    /// Returns the path template, such as `/v1/data/{namespace}/registers/{key}`. Returns `s3` for
+    /// all S3 requests and `unmatched` for unknown paths.
     #[must_use]
     pub fn route(self) -> &'static str {
         let Some(place) = self.endpoint else {
@@ -70,43 +71,44 @@ impl RequestKind {
         endpoint.map_or("s3", |endpoint| endpoint.path)
     }
 
-    /// The method; `OTHER` for what no endpoint knows.
+    /// Returns the method name, or `OTHER` for unsupported methods.
     #[must_use]
     pub fn method(self) -> &'static str {
         self.verb.map_or("OTHER", Verb::name)
     }
 
-    /// The consistency level, asked for or the namespace's; `none` for what has none, or was refused before it was known.
+    /// Returns the requested or default consistency level. Returns `none` if no level applies or
+    /// the request was rejected before the level was resolved.
     #[must_use]
     pub fn level(self) -> &'static str {
         self.level.map_or("none", Consistency::name)
     }
 }
 
-/// The place in a short list; behind its end for what is not in it.
+/// Returns the index of `wanted` in `all`, or the length of `all` if it is absent.
 fn place_of<T: PartialEq>(all: &[T], wanted: Option<T>) -> usize {
     let place = wanted.and_then(|wanted| all.iter().position(|other| *other == wanted));
     place.unwrap_or(all.len())
 }
 
-/// A request that was answered. Requests whose client went away before are not told of.
+/// A completed request. Requests whose client disconnected before the response are not reported.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ObservedRequest {
-    /// What it was.
+    /// The request's metric labels.
     pub kind: RequestKind,
-    /// The status of the answer.
+    /// The response status.
     pub status: StatusCode,
-    /// From the request's headers to the answer's, the request's body included.
+    /// Time from the request headers to the response headers, including reading the request body.
     pub duration: Duration,
 }
 
-/// Is told of every answered request, on the thread that answers: it must be quick.
+/// Receives every completed request. Runs on the request's thread, so implementations must be fast.
 pub trait RequestObserver: Send + Sync + 'static {
-    /// Takes note of a request.
+    /// Records a completed request.
     fn observed(&self, request: &ObservedRequest);
 }
 
-/// Takes note of nothing.
+/// An observer that does nothing.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct IgnoreRequests;
 

@@ -1,4 +1,5 @@
-//! The OpenAPI document: made of the table of endpoints, and of what requests of a kind share, which is written here.
+//! Generates the OpenAPI document from the endpoint table and the shared parameters, headers and
+//! errors defined here.
 
 use std::sync::LazyLock;
 
@@ -13,20 +14,20 @@ use crate::api::problem::{Code, PROBLEM_MEDIA_TYPE, ProblemSchema};
 use crate::model::access::Resource;
 use crate::model::record::RecordType;
 
-/// What bodies hold, by name.
+/// Named schemas of request and response bodies.
 pub(crate) type Schemas = Vec<(String, RefOr<Schema>)>;
 
-/// Describes a type, with all that it holds, and names it.
+/// A function that registers a type's schema and its dependencies, and returns a `$ref` to it.
 pub(crate) type SchemaOf = fn(&mut Schemas) -> Value;
 
-/// See [`SchemaOf`].
+/// Registers the schema of `T` and its dependencies, and returns a `$ref` to it.
 pub(crate) fn reference<T: ToSchema>(schemas: &mut Schemas) -> Value {
     schemas.push((T::name().into_owned(), T::schema()));
     T::schemas(schemas);
     json!({"$ref": format!("#/components/schemas/{}", T::name())})
 }
 
-/// The document as it is answered: the same for all nodes of a process.
+/// The serialized document, shared by all nodes in the process.
 pub(crate) static DOCUMENT: LazyLock<Bytes> = LazyLock::new(|| Bytes::from(document().to_string()));
 
 fn document() -> Value {
@@ -44,7 +45,7 @@ fn document() -> Value {
             operations["head"] = operation(&head, &mut schemas);
         }
     }
-    // Errors name it by its path.
+    // Error responses use a hard-coded `$ref` to this schema.
     reference::<ProblemSchema>(&mut schemas);
     let schemas = schemas.into_iter().map(|(name, schema)| (name, json!(schema)));
     json!({
@@ -126,7 +127,7 @@ fn operation(endpoint: &Endpoint, schemas: &mut Schemas) -> Value {
     operation
 }
 
-/// A name for generated clients: `get_v1_data_namespace_registers_key`.
+/// Returns the operation ID for generated clients, such as `get_v1_data_namespace_registers_key`.
 fn operation_id(verb: Verb, path: &str) -> String {
     let words = path.split(['/', '.', '{', '}']).filter(|word| !word.is_empty());
     let words: Vec<_> = std::iter::once(verb.name()).chain(words).collect();
@@ -165,7 +166,7 @@ const CONDITIONS_OF_READS: &[Parameter] = &[
     ),
 ];
 
-/// What all requests for data may have.
+/// Headers accepted by all data requests.
 const SHARED: &[Parameter] = &[
     Choice(
         "Atoll-Consistency",
@@ -266,7 +267,7 @@ fn answer_headers(endpoint: &Endpoint) -> Value {
         endpoint.verb.writes(),
         endpoint.has_entity_tag(),
     );
-    // How namespaces are configured is not part of a session.
+    // Sessions do not cover namespace configuration.
     let is_of_records = is_admitted && !matches!(endpoint.handler, Handler::Namespaces(..));
     let is_change_of_key = writes && matches!(endpoint.handler, Handler::Admins(..));
     add(true, "Atoll-Region", "The region that served the request");
@@ -335,7 +336,7 @@ fn problem(code: Code) -> Value {
     response
 }
 
-/// What is answered to who may not ask.
+/// Authentication, authorization and rate limit errors.
 const REFUSALS: [(Code, &str); 3] = [
     (
         Code::Unauthenticated,
@@ -352,7 +353,7 @@ const REFUSALS: [(Code, &str); 3] = [
     ),
 ];
 
-/// The other errors that requests of a kind can get.
+/// Returns the errors that an endpoint can produce in addition to `REFUSALS`.
 #[expect(clippy::too_many_lines, reason = "a table with an entry for each error")]
 fn errors(endpoint: &Endpoint) -> Vec<(Code, &'static str)> {
     let (is_admitted, writes, has_tag) = (
@@ -362,7 +363,7 @@ fn errors(endpoint: &Endpoint) -> Vec<(Code, &'static str)> {
     );
     let has_body = (is_admitted && writes) || endpoint.payload.is_some();
     let is_batch = matches!(endpoint.handler, Handler::Batch);
-    // A counter that was never touched is 0.
+    // A counter that was never written reads as 0.
     let can_be_absent = !matches!(endpoint.handler, Handler::Read(RecordType::Counter, _));
     let is_of_one_peer = endpoint.path.starts_with("/v1/cluster/") && endpoint.names > 0;
     let errors = [

@@ -1,7 +1,7 @@
-//! Names in paths: percent-decoding and the types they become.
+//! Percent-decoding and parsing of path parameters.
 //!
-//! Strict: what is malformed is refused with its place, never passed on as it stands, since a key that is read
-//! differently from how it was written is data lost.
+//! Decoding is strict. Malformed input is rejected with its position, because a key that decodes
+//! differently on read than on write would lose data.
 
 use std::borrow::Cow;
 
@@ -11,7 +11,7 @@ use crate::api::problem::Problem;
 use crate::model::access::Grant;
 use crate::model::ids::{Key, Namespace, NodeId, RegionId, SubKey};
 
-/// Why a text cannot be percent-decoded. Positions count bytes of the encoded text from 0.
+/// A percent-decoding error. Positions are zero-based byte offsets.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum DecodeError {
     /// A `%` without two hexadecimal digits.
@@ -19,23 +19,23 @@ pub(crate) enum DecodeError {
         "has malformed percent-encoding at byte {position}: {found:?} is not '%' and two hexadecimal digits (write a literal '%' as '%25')"
     )]
     Malformed {
-        /// Where the `%` is.
+        /// Offset of the `%` in the encoded text.
         position: usize,
-        /// It and what follows.
+        /// The `%` and up to two following characters.
         found: String,
     },
-    /// The decoded bytes are no UTF-8.
+    /// The decoded bytes are not valid UTF-8.
     #[error("is not UTF-8 after percent-decoding: invalid sequence at decoded byte {position}")]
     NotUtf8 {
-        /// Where, in decoded bytes.
+        /// Offset in the decoded bytes.
         position: usize,
     },
 }
 
-/// Percent-decodes a text.
+/// Percent-decodes a string.
 ///
 /// # Errors
-/// [`DecodeError`].
+/// Returns [`DecodeError`] for a malformed escape or invalid UTF-8.
 pub(crate) fn decode(text: &str) -> Result<Cow<'_, str>, DecodeError> {
     if !text.contains('%') {
         return Ok(Cow::Borrowed(text));
@@ -55,60 +55,60 @@ pub(crate) fn decode(text: &str) -> Result<Cow<'_, str>, DecodeError> {
         })
 }
 
-/// The namespace that somebody means by a path segment.
+/// Resolves a path segment to a namespace, relative to the grant's tenant.
 ///
 /// # Errors
-/// 400.
+/// 400 if the segment is invalid.
 pub(crate) fn namespace(grant: &Grant, segment: &str) -> Result<Namespace, Problem> {
     let text = decoded("namespace", segment)?;
     grant.namespace(&text).map_err(in_path)
 }
 
-/// The same where it is asked for settings, which all that a tenant has together also has.
+/// Resolves a path segment to the target of a settings request: a namespace or a whole tenant.
 ///
 /// # Errors
-/// 400.
+/// 400 if the segment is invalid.
 pub(crate) fn configurable(grant: &Grant, segment: &str) -> Result<Namespace, Problem> {
     let text = decoded("namespace", segment)?;
     grant.configurable(&text).map_err(in_path)
 }
 
-/// The key of a path segment.
+/// Parses a path segment as a record key.
 ///
 /// # Errors
-/// 400.
+/// 400 if the segment is invalid.
 pub(crate) fn key(segment: &str) -> Result<Key, Problem> {
     Key::new(&decoded("key", segment)?).map_err(in_path)
 }
 
-/// The member or field (`what`) of a path segment.
+/// Parses a path segment as a set member or map field. `what` names it in errors.
 ///
 /// # Errors
-/// 400.
+/// 400 if the segment is invalid.
 pub(crate) fn sub_key(what: &'static str, segment: &str) -> Result<SubKey, Problem> {
     SubKey::new(&decoded(what, segment)?).map_err(in_path)
 }
 
-/// The region of a path segment.
+/// Parses a path segment as a region ID.
 ///
 /// # Errors
-/// 400.
+/// 400 if the segment is invalid.
 pub(crate) fn region(segment: &str) -> Result<RegionId, Problem> {
     decoded("region", segment)?.parse().map_err(in_path)
 }
 
-/// The name of a node.
+/// Parses a path segment as a node ID.
 ///
 /// # Errors
-/// 400.
+/// 400 if the segment is invalid.
 pub(crate) fn node(segment: &str) -> Result<NodeId, Problem> {
     decoded("node", segment)?.parse().map_err(in_path)
 }
 
-/// A segment as the name that it stands for.
+/// Percent-decodes a path segment. `what` names it in errors.
 ///
 /// # Errors
-/// 400.
+/// 400 if the encoding is invalid.
 pub(crate) fn decoded<'a>(what: &str, segment: &'a str) -> Result<Cow<'a, str>, Problem> {
     decode(segment).map_err(|error| Problem::invalid(format!("the {what} in the path {error}")))
 }

@@ -1,4 +1,4 @@
-//! Tests of keys with a policy, over the surface of a node.
+//! Tests of access key policies through the HTTP API.
 
 use serde_json::{Value, json};
 
@@ -17,7 +17,7 @@ fn body(statement: &str) -> String {
     format!(r#"{{"policy": {{"Version": "2012-10-17", "Statement": {statement}}}}}"#)
 }
 
-/// A key with a role and a policy.
+/// Creates an access key with the given role and policy statement.
 async fn key(node: &Guarded, role: &str, statement: &str) -> String {
     let target = format!("POST /v1/cluster/keys?name=test&role={role}");
     let policy = body(statement);
@@ -40,12 +40,12 @@ async fn a_key_does_only_what_its_policy_allows_of_each_record() {
         ("HEAD /v1/data/shop/registers/secret", 403),
         (PUT, 403),
         ("DELETE /v1/data/shop/registers/secret", 403),
-        // Another record than `secret`, which nobody has written.
+        // `..` is not resolved, so this addresses a missing record instead of `secret`.
         ("GET /v1/data/shop/registers/public%2F..%2Fsecret", 404),
         ("GET /v1/data/shop/registers/%2Fpublic%2Fa", 403),
         ("GET /v1/data/bank/registers/public%2Fa", 403),
         ("GET /v1/data/shop/registers?prefix=public/", 200),
-        // It would show names that cannot be read.
+        // These listings would reveal keys that the client may not read.
         ("GET /v1/data/shop/registers", 403),
         ("GET /v1/data/shop/registers?prefix=s", 403),
         ("GET /v1/data/shop", 403),

@@ -1,6 +1,7 @@
-//! Errors as clients see them: RFC 9457 problem details with a stable `code`.
+//! Client-facing errors: RFC 9457 problem details with a stable `code`.
 //!
-//! Must not carry what is internal: the detail of a fault of this node stays in its log.
+//! Problems must not expose internal details. The cause of an internal error goes only to the
+//! node's log.
 
 use axum::body::Body;
 use axum::http::{HeaderName, HeaderValue, Response, StatusCode, header};
@@ -16,44 +17,42 @@ pub(crate) const PROBLEM_MEDIA_TYPE: &str = "application/problem+json";
 /// The stable codes, each with its status and title.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Code {
-    /// The request is wrong in itself.
+    /// The request is malformed.
     InvalidRequest,
-    /// Nobody knows who asks, and that matters.
+    /// Credentials are required but missing or invalid.
     Unauthenticated,
-    /// Who asks may not do it.
+    /// The caller does not have permission.
     Forbidden,
-    /// What is named does not exist.
+    /// The resource does not exist.
     NotFound,
     /// The path exists, but not with this method.
     MethodNotAllowed,
     /// The body did not arrive in time.
     RequestTimeout,
-    /// Who asks does so more often than they may.
+    /// The caller exceeded its rate limit.
     TooManyRequests,
-    /// The request contradicts what is stored.
+    /// The request conflicts with the stored state.
     Conflict,
     /// The precondition does not hold.
     PreconditionFailed,
-    /// The body or what it asks for is larger than the limit.
+    /// The body or the requested data exceeds a size limit.
     TooLarge,
-    /// The same of its target.
     UriTooLong,
-    /// The same of its headers.
     HeadersTooLarge,
     /// This node failed.
     Internal,
-    /// This node works on as much as it may.
+    /// The node is at capacity.
     Overloaded,
     /// A guarantee cannot be met.
     Unavailable,
     /// The outcome was not known in time.
     Timeout,
-    /// There is room, but not for this namespace or tenant.
+    /// The namespace or tenant has reached its storage quota.
     QuotaExceeded,
 }
 
 impl Code {
-    /// The status of the answer.
+    /// Returns the HTTP status for this code.
     pub(crate) fn status(self) -> StatusCode {
         self.parts().1
     }
@@ -138,7 +137,7 @@ impl Code {
     }
 }
 
-/// An error answer. Small, since it is the error side of many results.
+/// An error response. Boxed to keep `Result` types small.
 #[derive(Debug)]
 pub(crate) struct Problem(Box<Content>);
 
@@ -151,7 +150,8 @@ struct Content {
 }
 
 impl Problem {
-    /// A problem that says what happened, to what, and what to do.
+    /// Creates a problem. `detail` should state what failed, on which resource, and what to do
+    /// next.
     pub(crate) fn new(code: Code, detail: impl Into<String>) -> Self {
         Self(Box::new(Content {
             code,
@@ -161,23 +161,23 @@ impl Problem {
         }))
     }
 
-    /// 400.
+    /// Creates a 400 problem.
     pub(crate) fn invalid(detail: impl Into<String>) -> Self {
         Self::new(Code::InvalidRequest, detail)
     }
 
-    /// 401, which asks for a key.
+    /// Creates a 401 problem with a `WWW-Authenticate` challenge.
     pub(crate) fn unauthenticated(detail: impl Into<String>) -> Self {
         let wanted = HeaderValue::from_static("Bearer realm=\"atoll\"");
         Self::new(Code::Unauthenticated, detail).with_header(header::WWW_AUTHENTICATE, wanted)
     }
 
-    /// 404.
+    /// Creates a 404 problem.
     pub(crate) fn not_found(detail: impl Into<String>) -> Self {
         Self::new(Code::NotFound, detail)
     }
 
-    /// 413, which names the limit.
+    /// Creates a 413 problem that includes the limit.
     pub(crate) fn too_large(what: &str, bytes_max: usize) -> Self {
         Self::new(
             Code::TooLarge,
@@ -186,7 +186,7 @@ impl Problem {
         .with("limit_bytes", bytes_max.into())
     }
 
-    /// 500. What happened is in the log; the client learns that it was not its fault.
+    /// Creates a generic 500 problem. The cause belongs in the node's log.
     pub(crate) fn internal() -> Self {
         Self::new(
             Code::Internal,
@@ -194,12 +194,12 @@ impl Problem {
         )
     }
 
-    /// 503 for a guarantee that cannot be given.
+    /// Creates a 503 problem for a guarantee that cannot be met.
     pub(crate) fn unavailable(detail: impl Into<String>) -> Self {
         Self::new(Code::Unavailable, detail)
     }
 
-    /// Adds a field of its own.
+    /// Adds an extension member to the JSON body.
     pub(crate) fn with(mut self, name: &'static str, value: Value) -> Self {
         self.0.fields.push((name, value));
         self
@@ -211,24 +211,23 @@ impl Problem {
         self
     }
 
-    /// What kind it is.
     pub(crate) fn code(&self) -> Code {
         self.0.code
     }
 
-    /// The same, which says more.
+    /// Appends `more` to the detail message.
     pub(crate) fn and(mut self, more: &str) -> Self {
         self.0.detail = format!("{}; {more}", self.0.detail);
         self
     }
 
-    /// The same, said to be of operation `position` of a batch.
+    /// Attributes the problem to the batch operation at `position`.
     pub(crate) fn of_operation(mut self, position: usize) -> Self {
         self.0.detail = format!("operations[{position}]: {}", self.0.detail);
         self.with("operation", position.into())
     }
 
-    /// The same, marked where it was decided when the request was first sent.
+    /// Adds `Idempotent-Replayed: true` if the problem is the outcome of an earlier attempt.
     pub(crate) fn replayed(self, is_repeat: bool) -> Self {
         if !is_repeat {
             return self;
@@ -236,7 +235,7 @@ impl Problem {
         self.with_header(IDEMPOTENT_REPLAYED.clone(), HeaderValue::from_static("true"))
     }
 
-    /// Its status, its JSON, and the headers that are its own.
+    /// Returns the status, JSON body and extra headers.
     pub(crate) fn into_parts(self) -> (StatusCode, String, Vec<(HeaderName, HeaderValue)>) {
         let (name, status, title) = self.0.code.parts();
         let mut members = Map::new();
@@ -251,7 +250,7 @@ impl Problem {
         (status, Value::Object(members).to_string(), self.0.headers)
     }
 
-    /// What it says.
+    /// Returns the human-readable message.
     pub(crate) fn detail(&self) -> &str {
         &self.0.detail
     }
@@ -270,37 +269,40 @@ impl IntoResponse for Problem {
     }
 }
 
-/// Problem details (RFC 9457). `code` is stable; `detail` is for people and may change.
+/// Problem details (RFC 9457). `code` is stable; `detail` is human-readable and may change.
 #[derive(Debug, ToSchema)]
 #[schema(as = Problem)]
 #[expect(dead_code, reason = "only describes the response in the OpenAPI document")]
 pub(crate) struct ProblemSchema {
-    /// A name of the kind of problem: `urn:atoll:problem:` and the code.
+    /// The problem type: `urn:atoll:problem:` followed by the code.
     #[schema(example = "urn:atoll:problem:invalid_request")]
     r#type: String,
-    /// The kind of problem in words.
+    /// A short summary of the problem type.
     title: String,
     /// The HTTP status.
     #[schema(example = 400)]
     status: u16,
-    /// `invalid_request`, `unauthenticated`, `forbidden`, `not_found`, `method_not_allowed`, `request_timeout`, `conflict`,
-    /// `precondition_failed`, `too_large`, `too_many_requests`, `internal`, `overloaded`, `unavailable`, `timeout` or `quota_exceeded`.
+    /// `invalid_request`, `unauthenticated`, `forbidden`, `not_found`, `method_not_allowed`,
+    /// `request_timeout`, `conflict`, `precondition_failed`, `too_large`, `too_many_requests`,
+    /// `internal`, `overloaded`, `unavailable`, `timeout` or `quota_exceeded`.
     code: String,
-    /// What happened, to what, and what to do.
+    /// A description of the failure and how to resolve it.
     detail: String,
-    /// With `precondition_failed`: the entity tag as the `ETag` header has it; null if it does not exist.
+    /// For `precondition_failed`: the current entity tag in `ETag` format, or null if the resource
+    /// does not exist.
     current_etag: Option<String>,
-    /// With a batch: which of its operations it is about, counting from 0.
+    /// For batches: the zero-based index of the failed operation.
     operation: Option<u64>,
-    /// Of a request that is part of a trace: its id, to look for in the trace and in logs.
+    /// For traced requests: the trace ID, for searching traces and logs.
     trace_id: Option<String>,
-    /// With `too_large`: the limit.
+    /// For `too_large`: the limit in bytes.
     limit_bytes: Option<u64>,
-    /// With JSON that is not as expected: where, counting from 1.
+    /// For invalid JSON: the line of the error, starting at 1.
     line: Option<u64>,
-    /// See `line`.
+    /// For invalid JSON: the column of the error, starting at 1.
     column: Option<u64>,
-    /// With `timeout` and `unavailable` after a write: false, or "unknown" when the write may have been made.
+    /// For writes that fail with `timeout` or `unavailable`: whether the write was committed in
+    /// this region, or "unknown" if it may have been.
     #[schema(value_type = Option<serde_json::Value>)]
     committed_locally: Option<Value>,
     /// With `timeout`: the version of the write, if it is known.

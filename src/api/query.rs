@@ -1,5 +1,5 @@
-//! Query parameters. Strict: what an endpoint does not know is refused by name, since a misspelt `limit` that is silently
-//! ignored looks like a wrong answer.
+//! Query parameter parsing. Unknown parameters are rejected, because silently ignoring a misspelled
+//! `limit` would produce a misleading response.
 
 use std::borrow::Cow;
 
@@ -9,17 +9,17 @@ use crate::api::problem::Problem;
 use crate::model::limits;
 use crate::model::request::PageRequest;
 
-/// The parameters of a request, decoded.
+/// The decoded query parameters of a request.
 #[derive(Debug, Default)]
 pub(crate) struct Query {
     parameters: Vec<(&'static str, String)>,
 }
 
 impl Query {
-    /// Takes a query apart.
+    /// Parses a raw query string.
     ///
     /// # Errors
-    /// 400 for parameters that are not among `known`, come twice or cannot be decoded.
+    /// 400 if a parameter is not in `known`, is repeated or cannot be decoded.
     pub(crate) fn parse(raw: Option<&str>, known: &[Parameter]) -> Result<Self, Problem> {
         let mut query = Self::default();
         for pair in pairs(raw) {
@@ -37,7 +37,7 @@ impl Query {
         Ok(query)
     }
 
-    /// All that were given, by name.
+    /// Returns all parameters, sorted by name.
     pub(crate) fn sorted(&self) -> Vec<(&'static str, &str)> {
         let parameters = self.parameters.iter();
         let mut sorted: Vec<_> = parameters.map(|(name, value)| (*name, value.as_str())).collect();
@@ -45,17 +45,17 @@ impl Query {
         sorted
     }
 
-    /// The value of a parameter as given.
+    /// Returns the decoded value of a parameter.
     pub(crate) fn text(&self, name: &str) -> Option<&str> {
         self.parameters
             .iter()
             .find_map(|(given, value)| (*given == name).then_some(value.as_str()))
     }
 
-    /// Whether something is wanted: `true` or `false`, and `false` where nothing is said.
+    /// Parses a boolean parameter, which defaults to `false`.
     ///
     /// # Errors
-    /// 400 for anything else.
+    /// 400 unless the value is `true` or `false`.
     pub(crate) fn is_wanted(&self, name: &str) -> Result<bool, Problem> {
         match self.text(name) {
             None | Some("false") => Ok(false),
@@ -66,15 +66,15 @@ impl Query {
         }
     }
 
-    /// A whole number of at least 1.
+    /// Parses an optional positive integer parameter.
     ///
     /// # Errors
-    /// 400 for anything else.
+    /// 400 if the value is not a positive integer.
     pub(crate) fn number(&self, name: &str) -> Result<Option<u64>, Problem> {
         let Some(text) = self.text(name) else {
             return Ok(None);
         };
-        // `parse` alone would take a sign.
+        // `parse` alone would accept a leading `+`.
         let digits = !text.is_empty() && text.bytes().all(|b| b.is_ascii_digit());
         match text.parse::<u64>() {
             Ok(number) if digits && number > 0 => Ok(Some(number)),
@@ -84,10 +84,10 @@ impl Query {
         }
     }
 
-    /// How many entries are asked for. More than `max` is cut to it: `next` tells that there is more.
+    /// Returns the `limit` parameter, capped at `max`. Clients detect further entries from `next`.
     ///
     /// # Errors
-    /// As [`Query::number`].
+    /// Same as [`Query::number`].
     pub(crate) fn limit(&self, default: usize, max: usize) -> Result<usize, Problem> {
         let limit = self.number("limit")?;
         Ok(limit.map_or(default, |limit| {
@@ -95,20 +95,20 @@ impl Query {
         }))
     }
 
-    /// `after` and `limit` of a listing by key, member or field.
+    /// Parses `after` and `limit` for a listing of keys, members or fields.
     ///
     /// # Errors
-    /// 400.
+    /// 400 if either parameter is invalid.
     pub(crate) fn page(&self) -> Result<PageRequest, Problem> {
         let limit = self.limit(limits::LISTING_DEFAULT, limits::LISTING_MAX)?;
         let after = self.key_text("after")?.map(str::to_owned);
         Ok(PageRequest { after, limit })
     }
 
-    /// A parameter that is compared with keys; empty counts as not given.
+    /// Returns a parameter that is compared with keys. An empty value is treated as absent.
     ///
     /// # Errors
-    /// 400 when no key can be that long.
+    /// 400 if the value exceeds the maximum key length.
     pub(crate) fn key_text(&self, name: &str) -> Result<Option<&str>, Problem> {
         let text = self.text(name).filter(|text| !text.is_empty());
         if text.is_some_and(|text| text.len() > limits::KEY_BYTES_MAX) {
@@ -121,7 +121,7 @@ impl Query {
     }
 }
 
-/// The parameters of a query, decoded, in the order given.
+/// Iterates over the decoded name-value pairs of a query string, in order.
 fn pairs(raw: Option<&str>) -> impl Iterator<Item = Result<(String, String), Problem>> {
     let pairs = raw.unwrap_or_default().split('&').filter(|pair| !pair.is_empty());
     pairs.map(|pair| {
@@ -132,7 +132,7 @@ fn pairs(raw: Option<&str>) -> impl Iterator<Item = Result<(String, String), Pro
     })
 }
 
-/// Decodes as forms do: `+` is a space.
+/// Decodes form encoding, in which `+` is a space.
 fn decoded(what: &str, text: &str) -> Result<String, Problem> {
     let spaced = if text.contains('+') {
         Cow::Owned(text.replace('+', " "))

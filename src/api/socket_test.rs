@@ -1,4 +1,4 @@
-//! Tests of what only a real connection shows: bodies that nobody reads, and paths before any parsing.
+//! Tests that need a real socket: unread request bodies and unparsed paths.
 
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tower::ServiceExt as _;
@@ -9,7 +9,7 @@ use crate::model::limits;
 
 const MIB: usize = limits::VALUE_BYTES_MAX;
 
-/// Serves the surface on a socket, sends bytes and reads all that comes back.
+/// Serves the API on a socket, sends raw bytes and returns the complete response.
 async fn over_a_socket(request: &[&[u8]]) -> String {
     let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();

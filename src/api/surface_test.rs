@@ -1,4 +1,4 @@
-//! Tests of what all surfaces share: paths, errors, panics and the document.
+//! Tests of behavior common to all endpoints: paths, errors, panics and the OpenAPI document.
 
 use std::ops::ControlFlow;
 use std::sync::Arc;
@@ -233,7 +233,7 @@ async fn what_the_disk_does_not_take_is_refused_and_reads_go_on() {
     refused(PUT, json!("unknown")).await;
     refused(PUT, json!(false)).await;
     assert_eq!(server.call(GET).await.expect(200).body, "old");
-    // By then the store was opened again.
+    // Wait for the store to be reopened.
     tokio::time::sleep(Duration::from_millis(2 * limits::STORE_REOPEN_INTERVAL_MS)).await;
     server.body(PUT, "new").await.expect(204);
 }
@@ -243,7 +243,7 @@ async fn what_has_changed_on_the_disk_is_an_error_without_its_text() {
     let store = Arc::new(MemoryStore::new());
     let server = TestServer::start_on(REGIONS, ports_on(&store), surface()).await;
     server.body(PUT, "x").await.expect(204);
-    // So that there is something in the ledger.
+    // Add an entry to the conflict log.
     server.remote_put("eu-west", "k", ConflictPolicy::Lww, None).await;
     server.call("PUT /v1/data/shop/registers/other").await.expect(204);
     server.call("PUT /v1/data/shop/sets/k/m").await.expect(204);
@@ -333,7 +333,7 @@ async fn answers_count_until_their_clients_have_read_them() {
     let mut unread: Vec<_> = std::iter::from_fn(|| admission.count_answer(value.clone()).ok()).collect();
     drop(admission);
     server.call(GET).await.problem(503, "overloaded");
-    // There is room for one answer, until somebody has got it.
+    // Free capacity for one response, which holds it until the client reads the body.
     unread.pop();
     let request = Request::get("/v1/data/shop/registers/k")
         .body(Body::empty())
@@ -341,7 +341,7 @@ async fn answers_count_until_their_clients_have_read_them() {
     let answer = server.node.surface().oneshot(request).await.unwrap();
     assert_eq!(answer.status(), 200);
     server.call(GET).await.problem(503, "overloaded");
-    // What is small and what is written go on.
+    // Small responses and writes are unaffected.
     server.call("GET /v1/data/shop/registers").await.expect(200);
     server
         .body("PUT /v1/data/shop/registers/other", "small")
@@ -430,7 +430,7 @@ async fn the_document_covers_headers_and_errors() {
     assert!(answers("/v1/data/{namespace}/flags/{key}", "404"));
     assert!(!answers("/v1/data/{namespace}/counters/{key}", "404"), "it is 0");
     assert!(answers("/health/ready", "404"), "with `leaving=404`");
-    // Every reference leads somewhere.
+    // Every schema reference resolves.
     let text = document.to_string();
     for reference in text.split("#/components/schemas/").skip(1) {
         let name = reference.split('"').next().unwrap();

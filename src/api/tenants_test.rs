@@ -1,4 +1,4 @@
-//! Tests of tenants over the surface: each has names of its own, and no way leads to what is another's.
+//! Tests of tenant isolation through the HTTP API.
 
 use std::time::Duration;
 
@@ -18,7 +18,7 @@ use crate::model::usage::Usage;
 const GET: &str = "GET /v1/data/shop/registers/k";
 const PUT: &str = "PUT /v1/data/shop/registers/k";
 
-/// A node, and the admins of the tenants `acme` and `other`.
+/// Starts a node and returns it with admin keys for the tenants `acme` and `other`.
 async fn two_tenants() -> (Guarded, [String; 2]) {
     let node = Guarded::start(None).await;
     let acme = node.key("role=admin&tenant=acme").await;
@@ -115,7 +115,7 @@ async fn equal_idempotency_keys_of_two_tenants_are_two() {
             assert!(answer.status.is_success(), "{answer:?}");
             assert_eq!(answer.header("idempotent-replayed"), "", "{target}");
         }
-        // A repeat is answered alike, and configures nothing.
+        // A replay would return the same response without applying the settings.
         let settings = node.send(key, "GET /v1/data/shop").await.json();
         assert_eq!(settings["default_consistency"], "eventual");
     }
@@ -182,12 +182,12 @@ async fn the_admin_of_a_tenant_reads_its_conflicts_alone() {
         node.server
             .remote_change_of("eu-west", record, delta, false)
             .await;
-        // The ledger is in the order of time.
+        // The conflict log is ordered by time.
         tokio::time::advance(Duration::from_secs(1)).await;
     }
     for (key, query, names) in [
         (&acme, "", json!(["shop"])),
-        // Nor is told that others have more.
+        // The cursor must not reveal that other tenants have conflicts.
         (&acme, "?limit=1", json!(["shop"])),
         (&other, "?namespace=shop", json!(["shop"])),
         (&other, "?namespace=bank", json!([])),
@@ -234,7 +234,7 @@ async fn a_tenant_has_a_quota_that_its_admin_sees_and_does_not_change() {
         let all = json!({"namespace": name, "quota_records": 2, "used_records": 2, "used_bytes": 6});
         assert_eq!(listed["usage"][0], all);
     }
-    // It has no records, and no other settings.
+    // The tenant entry itself accepts neither records nor namespace settings.
     for (target, body) in [
         ("acme%2F/registers/k", "12"),
         ("acme%2F", r#"{"conflict_policy": "siblings"}"#),
@@ -252,7 +252,7 @@ async fn a_tenant_has_data_in_so_many_namespaces_and_no_more() {
         node.send(key, &target).await
     };
     put(&acme, "shop").await.expect(204);
-    // As if it had written into all of them.
+    // Simulate data in the maximum number of namespaces.
     let written = (1..limits::TENANT_NAMESPACES_MAX).map(|number| {
         let usage = Usage {
             records: 1,

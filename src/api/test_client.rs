@@ -1,4 +1,4 @@
-//! Requests to the surface of a real node in tests, what other regions do meanwhile, and what to expect of answers.
+//! Test helpers that send requests to a real node, simulate other regions and check responses.
 
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -40,7 +40,7 @@ id = 'eu-west'
 node = [{ id = 'eu-west-1', http = 'b:1', quic = 'b:2' }]
 ";
 
-/// Keeps what it is told.
+/// Request observer that records every request.
 #[derive(Debug, Default)]
 pub(crate) struct Observed(Mutex<Vec<ObservedRequest>>);
 
@@ -50,22 +50,22 @@ impl RequestObserver for Observed {
     }
 }
 
-/// The node of `us-east`. That of `eu-west` is never there; what it would send, tests say.
+/// The node of `us-east`. No node runs in `eu-west`; tests inject that region's messages.
 pub(crate) struct TestServer {
     pub(crate) node: Assembly,
     observed: Arc<Observed>,
 }
 
-/// Headers of a request.
+/// Request headers as name-value pairs.
 pub(crate) type Headers<'a> = &'a [(&'a str, &'a str)];
 
 impl TestServer {
-    /// An empty one.
+    /// Starts a node with an empty store.
     pub(crate) async fn start() -> Self {
         Self::start_on(REGIONS, ports_on(&Arc::default()), surface()).await
     }
 
-    /// One on other ports.
+    /// Starts a node with the given cluster configuration and dependencies.
     pub(crate) async fn start_on(regions: &str, ports: NodePorts, surface: NodeSurface) -> Self {
         let observed = Arc::new(Observed::default());
         let surface = NodeSurface {
@@ -74,19 +74,23 @@ impl TestServer {
         };
         let cluster = ClusterConfig::parse("regions.toml", regions).unwrap();
         let node = kit::start(&cluster, "us-east-1", ports, surface).await;
-        // A region that has just started is not healthy before somebody has looked.
+        // A newly started region is not healthy until its first health check.
         node.context().health.look(node.context());
         Self { node, observed }
     }
 
-    /// Another region has made a change of a record in `shop`, and has seen nothing but its own.
+    /// Applies a change from `region` to a record in `shop`, concurrent with all other regions'
+    /// changes.
     pub(crate) async fn remote_change(&self, region: &str, key: &str, delta: Delta) {
         let key = Key::new(key).unwrap();
         let record = RecordId::new("shop".parse().unwrap(), delta.record_type(), key);
         self.remote_change_of(region, record, delta, false).await;
     }
 
-    /// Another region has made a change of a record, and has seen all that is here, or nothing but its own.
+    /// Applies a change from `region` to a record.
+    ///
+    /// If `has_seen_all` is set, the change causally follows everything applied on this node.
+    /// Otherwise it follows only the earlier changes from `region`.
     pub(crate) async fn remote_change_of(
         &self,
         region: &str,
@@ -129,7 +133,8 @@ impl TestServer {
         applied.expect("the commit has no missing dependencies");
     }
 
-    /// The same of a register; without content it is deleted.
+    /// Applies a concurrent register write from `region`. A `content` of `None` deletes the
+    /// register.
     pub(crate) async fn remote_put(
         &self,
         region: &str,
@@ -145,7 +150,8 @@ impl TestServer {
         self.remote_change(region, key, delta).await;
     }
 
-    /// `eu-west` says that this node has all that it has made up to a stamp.
+    /// Simulates a report from `eu-west` that this node has all its changes up to the timestamp
+    /// `through`.
     pub(crate) fn hear(&self, through: u64) {
         let context = self.node.context();
         for partition in context.partitions.ids() {
@@ -177,12 +183,12 @@ impl TestServer {
         self.send(target, &[], body).await
     }
 
-    /// Sends a request with a body, and gives the JSON of the answer, which is 200.
+    /// Sends a request with a body, asserts status 200 and returns the JSON response.
     pub(crate) async fn json(&self, target: &str, body: impl Into<Body>) -> Value {
         self.body(target, body).await.expect(200).json()
     }
 
-    /// What the observer was told.
+    /// Returns the requests recorded by the observer.
     pub(crate) fn observed(&self) -> Vec<ObservedRequest> {
         self.observed.0.lock().unwrap().clone()
     }
@@ -203,7 +209,7 @@ pub(crate) async fn send(
     exchange(node, target, request.body(body.into()).unwrap()).await
 }
 
-/// The same of a request that is made already.
+/// Sends a prepared request to a node and collects the response.
 pub(crate) async fn exchange(node: &Assembly, target: &str, request: Request<Body>) -> Answer {
     let response = node.surface().oneshot(request).await.unwrap();
     let (parts, body) = response.into_parts();
@@ -215,7 +221,7 @@ pub(crate) async fn exchange(node: &Assembly, target: &str, request: Request<Bod
     }
 }
 
-/// An answer.
+/// A fully buffered HTTP response.
 #[derive(Debug)]
 pub(crate) struct Answer {
     target: String,
@@ -225,25 +231,25 @@ pub(crate) struct Answer {
 }
 
 impl Answer {
-    /// A header; empty if it is absent.
+    /// Returns a header value, or an empty string if the header is absent.
     pub(crate) fn header(&self, name: &str) -> &str {
         self.headers.get(name).map_or("", |value| value.to_str().unwrap())
     }
 
-    /// The body as JSON.
+    /// Parses the body as JSON.
     pub(crate) fn json(&self) -> Value {
         assert_eq!(self.header("content-type"), "application/json", "{self:?}");
         serde_json::from_slice(&self.body).unwrap()
     }
 
-    /// Expects a status.
+    /// Asserts the status code.
     #[track_caller]
     pub(crate) fn expect(self, status: u16) -> Self {
         assert_eq!(self.status, status, "{self:?}");
         self
     }
 
-    /// Expects a problem, and returns it.
+    /// Asserts a problem response with the given status and code, and returns its body.
     #[track_caller]
     pub(crate) fn problem(&self, status: u16, code: &str) -> Value {
         assert_eq!(self.status, status, "{self:?}");
@@ -261,7 +267,7 @@ impl Answer {
         problem
     }
 
-    /// Expects a problem whose detail says something.
+    /// Asserts a problem response whose detail contains `text`.
     #[track_caller]
     pub(crate) fn problem_saying(&self, status: u16, code: &str, text: &str) {
         let problem = self.problem(status, code);
@@ -270,7 +276,7 @@ impl Answer {
     }
 }
 
-/// The token of a session that has seen a change of a region.
+/// Returns a session token that covers the changes from `region` up to `stamp`.
 pub(crate) fn token(cluster: &str, region: &str, stamp: u64) -> String {
     let token = SessionToken::from_iter([(region.parse().unwrap(), Hlc(stamp))]);
     URL_SAFE_NO_PAD.encode(TokenCodec::new(cluster.parse().unwrap(), []).encode(&token))

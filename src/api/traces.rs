@@ -1,4 +1,4 @@
-//! The trace that a request is part of: from the header `traceparent`, into logs, spans and errors.
+//! Propagates a request's trace context from the `traceparent` header to logs, spans and errors.
 
 use axum::body::Body;
 use axum::http::{HeaderMap, Response, StatusCode, header};
@@ -11,19 +11,21 @@ use crate::context::tracer::RequestTrace;
 use crate::model::limits;
 use crate::model::trace::{TraceContext, TraceId};
 
-/// What is no `traceparent` is left aside, as the recommendation wants it, and so are several: a request never fails by it.
+/// Parses `traceparent`. As W3C Trace Context requires, an invalid or repeated header is ignored
+/// and never fails the request.
 pub(crate) fn given(headers: &HeaderMap) -> Option<TraceContext> {
     let mut values = headers.get_all(&TRACEPARENT).iter();
     let only = values.next().filter(|_| values.next().is_none())?;
     only.to_str().ok()?.parse().ok()
 }
 
-/// Follows a request, if it is to be followed.
+/// Starts tracing a request if it is sampled.
 pub(crate) fn begin(api: &Api, headers: &HeaderMap) -> Option<RequestTrace> {
     api.settings.tracer.as_ref()?.begin(given(headers))
 }
 
-/// What is logged on the way names the trace; nothing for what is not followed.
+/// Returns a span that adds the trace ID to log lines, or a disabled span if the request is not
+/// traced.
 pub(crate) fn log_span(trace: Option<&RequestTrace>) -> tracing::Span {
     trace.map_or_else(tracing::Span::none, |trace| {
         let context = trace.context;
@@ -31,7 +33,7 @@ pub(crate) fn log_span(trace: Option<&RequestTrace>) -> tracing::Span {
     })
 }
 
-/// The request is answered.
+/// Ends a request's span, and logs server errors.
 pub(crate) fn end(api: &Api, trace: &RequestTrace, kind: RequestKind, status: StatusCode) {
     let Some(tracer) = &api.settings.tracer else {
         return;
@@ -52,8 +54,8 @@ pub(crate) fn end(api: &Api, trace: &RequestTrace, kind: RequestKind, status: St
     tracer.end(trace, name, status.is_server_error(), attributes);
 }
 
-/// Adds the id of the trace to an error, whether the request is followed or only says that it is part of one: whoever gets it can
-/// look for it.
+/// Adds `trace_id` to a problem response so that the client can search for it. Applies to traced
+/// requests and to any request with a valid `traceparent`.
 pub(crate) async fn name_in_problem(
     response: Response<Body>,
     headers: &HeaderMap,
@@ -70,7 +72,7 @@ pub(crate) async fn name_in_problem(
 
 async fn named(response: Response<Body>, trace: TraceId) -> Response<Body> {
     let (mut parts, body) = response.into_parts();
-    // Problems are made in memory, and small.
+    // Problem bodies are small and already in memory.
     let bytes = axum::body::to_bytes(body, limits::FORWARDED_ANSWER_BYTES_MAX).await;
     let bytes = bytes.unwrap_or_default();
     let Ok(mut members) = serde_json::from_slice::<Map<String, Value>>(&bytes) else {

@@ -1,4 +1,5 @@
-//! `auth.key` as a file: each version of the secret on a line, with its number before it.
+//! The `auth.key` file format: one line per version, with the version number followed by the
+//! secret.
 
 use std::fs;
 use std::io::{self, Read as _};
@@ -11,15 +12,16 @@ use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use crate::auth::{SECRET_BYTES, new_secret};
 use crate::transport::certificates::{Overwrite, write_whole};
 
-/// The file's name, in the folder of a node's certificates.
+/// Name of the key file in a node's certificate directory.
 pub const FILE_NAME: &str = "auth.key";
 
-/// Some hundred versions; a node must not read a device for ever.
+/// Maximum file size. Allows a few hundred versions, and prevents an endless read if the path is a
+/// device.
 const FILE_BYTES_MAX: u64 = 16 * 1024;
 pub(super) const ABOUT: &str =
     "# Cluster secret. Grants admin access and must be identical on all nodes in all regions.\n";
 
-/// Why `auth.key` cannot be used.
+/// An error reading or writing `auth.key`.
 #[derive(Debug, thiserror::Error)]
 pub enum AuthKeyError {
     #[error("cannot read {path}", path = .path.display())]
@@ -34,7 +36,7 @@ pub enum AuthKeyError {
     Exists { path: PathBuf },
     #[error("{path} does not exist: create it with `atoll key init`, or specify another file", path = .path.display())]
     Missing { path: PathBuf },
-    /// Says nothing of what is there, which may be a secret all the same.
+    /// A line is invalid. The message omits its contents, which may include a secret.
     #[error(
         "line {line} of {path} is malformed (expected an increasing version number and a \
          secret): copy the file from another node",
@@ -66,7 +68,8 @@ pub(super) fn read(path: &Path) -> Result<Option<String>, AuthKeyError> {
         opened => opened.map_err(failed)?,
     };
     let mut text = String::new();
-    // One byte more than there may be: a file that was cut off would lack its newest versions.
+    // Read one extra byte to detect an oversized file. Truncating it would lose the newest
+    // versions.
     let bytes = file.take(FILE_BYTES_MAX + 1).read_to_string(&mut text);
     if bytes.map_err(failed)? as u64 > FILE_BYTES_MAX {
         let why = format!(

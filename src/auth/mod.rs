@@ -1,9 +1,12 @@
-//! `auth.key`: the secret of a cluster, the same on all nodes of all regions. It seals the secrets of clients' keys where they are stored,
-//! signs the records of these keys, which every node can write and none may make up, and the logins of whoever has the file, who is an
-//! admin by that. [`temporary`]: keys that are made from others. [`audit`]: the log of what all of them do.
+//! The cluster secret, `auth.key`, which is shared by all nodes in all regions.
 //!
-//! A file holds several versions, each on a line with its number, so that one can take the place of another: the last one serves for what
-//! is new, the others for what was made with them. No text that is made here holds a secret, but where a secret is asked for.
+//! It encrypts access key secrets at rest and signs access key records, which any node can write
+//! but must not be able to forge. It also signs admin logins, so possession of the file grants
+//! admin access. See [`temporary`] for temporary credentials and [`audit`] for the audit log.
+//!
+//! To support rotation, the file holds numbered versions, one per line. The newest version protects
+//! new data, and older versions are kept to read existing data. Errors and debug output never
+//! contain secrets.
 
 pub mod audit;
 mod key_file;
@@ -29,15 +32,16 @@ use crate::wire::codec::DecodeError;
 pub use key_file::{AuthKeyError, FILE_NAME};
 
 const SECRET_BYTES: usize = 32;
-/// What the name of a login begins with, which tells it from that of a key.
+/// Prefix that distinguishes a login name from an access key ID.
 const LOGIN: &str = "admin-";
 
-/// Clients of S3 want to sign with something also where a node knows no keys. With this they are who shows none.
+/// Access key ID for anonymous S3 clients, which insist on signing requests even if the node has no
+/// access keys.
 pub const STRANGER_ID: &str = "anonymous";
-/// What belongs to [`STRANGER_ID`]. It is no secret.
+/// The publicly known secret for [`STRANGER_ID`].
 pub const STRANGER_SECRET: &str = "anonymous";
 
-/// Why a login does not count.
+/// The reason an admin login was rejected.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum LoginError {
     #[error(
@@ -54,24 +58,24 @@ pub enum LoginError {
     TooLong,
 }
 
-/// Why the record of a key does not say what the key is.
+/// An error verifying or decoding an access key record.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum RecordError {
-    /// So it may say anything, also that the key was revoked.
+    /// The record cannot be verified. It may be genuine and may even revoke the key.
     #[error(
         "the record was signed with version {0} of auth.key, which this node does not have: copy \
          the same file to all nodes"
     )]
     OtherVersion(u32),
-    /// So it says nothing.
+    /// The signature is invalid, so the record must be ignored.
     #[error("the record was not signed with this node's auth.key")]
     Forged,
-    /// By a newer version of this program.
+    /// The record is authentic but was written by a newer version of Atoll.
     #[error(transparent)]
     Unknown(#[from] DecodeError),
 }
 
-/// A secret and what is made of it, for each use another one.
+/// One version of the cluster secret, with a separate derived key for each purpose.
 struct Version {
     number: u32,
     sealing: LessSafeKey,
@@ -102,9 +106,9 @@ impl Version {
     }
 }
 
-/// The secret of a cluster.
+/// The cluster secret, with all of its versions.
 pub struct AuthKey {
-    /// All but the newest.
+    /// Earlier versions, oldest first.
     older: Vec<Version>,
     newest: Version,
 }
@@ -115,19 +119,19 @@ impl std::fmt::Debug for AuthKey {
     }
 }
 
-/// What a secret is recognised by, which does not tell it.
+/// A keyed hash that identifies a secret without revealing it.
 #[derive(Clone, Copy)]
 pub struct SecretMark(hmac::Tag);
 
 impl AuthKey {
-    /// Reads the file; none if there is none.
+    /// Loads the key file. Returns `None` if it does not exist.
     pub fn load(path: &Path) -> Result<Option<Self>, AuthKeyError> {
         read(path)?.map(|text| Self::parse(path, &text)).transpose()
     }
 
     fn parse(path: &Path, text: &str) -> Result<Self, AuthKeyError> {
         let mut versions: Vec<Version> = Vec::new();
-        // Some editors put a mark before the first line.
+        // Some editors prepend a byte order mark.
         for (place, line) in text.trim_start_matches('\u{feff}').lines().enumerate() {
             let line = line.trim();
             if line.is_empty() || line.starts_with('#') {
@@ -150,12 +154,12 @@ impl AuthKey {
         })
     }
 
-    /// Makes a file with a new secret. Where there is one it is kept.
+    /// Creates a key file with a new secret. Fails if the file already exists.
     pub fn create(path: &Path) -> Result<(), AuthKeyError> {
         write(path, &format!("{ABOUT}{}", new_line(1)), Overwrite::Keep)
     }
 
-    /// Adds another secret to a file, which takes the place of the last one. Gives its number.
+    /// Appends a new version to the key file and returns its number.
     pub fn add_version(path: &Path) -> Result<u32, AuthKeyError> {
         let text = read(path)?.ok_or_else(|| AuthKeyError::Missing {
             path: path.to_owned(),
@@ -170,8 +174,8 @@ impl AuthKey {
         std::iter::once(&self.newest).chain(&self.older)
     }
 
-    /// What its versions are recognised by, which does not tell them. Their numbers are not enough: a file that was made anew begins with 1,
-    /// too.
+    /// Returns a non-secret fingerprint of each version, starting with the newest. Version numbers
+    /// alone are ambiguous, because a recreated file also starts at 1.
     pub fn marks(&self) -> Vec<[u8; 32]> {
         let mark = |version: &Version| -> [u8; 32] {
             let tag = hmac::sign(&version.comparing, b"atoll recognises auth.key");
@@ -180,9 +184,10 @@ impl AuthKey {
         self.versions().map(mark).collect()
     }
 
-    /// What its newest version is recognised by: whoever has the same reads what was made with it.
+    /// Returns the fingerprint of the newest version. Any node with that version can read data
+    /// protected by it.
     pub fn mark(&self) -> [u8; 32] {
-        // It comes first.
+        // The newest version comes first.
         self.marks()[0]
     }
 
@@ -194,7 +199,7 @@ impl AuthKey {
         self.older.first().unwrap_or(&self.newest)
     }
 
-    /// Encrypts a secret of a key, for this key alone.
+    /// Encrypts an access key secret, binding the ciphertext to `id`.
     pub fn seal(&self, id: AccessKeyId, secret: &str) -> SealedSecret {
         let nonce = random();
         let mut bytes = secret.as_bytes().to_vec();
@@ -208,13 +213,14 @@ impl AuthKey {
         }
     }
 
-    /// What a secret that was sealed for a key is recognised by; none if this is no such secret, or its version is gone.
+    /// Decrypts an access key secret and returns its fingerprint. Returns `None` if authentication
+    /// fails or the key version is unknown.
     pub fn open(&self, id: AccessKeyId, sealed: &SealedSecret) -> Option<SecretMark> {
         let mark = |secret: &str| SecretMark(hmac::sign(&self.newest.comparing, secret.as_bytes()));
         self.reveal(id, sealed, mark)
     }
 
-    /// Lets `read` see such a secret, and wipes it afterwards.
+    /// Decrypts an access key secret, passes it to `read`, and then zeroes the plaintext.
     pub fn reveal<T>(
         &self,
         id: AccessKeyId,
@@ -227,17 +233,18 @@ impl AuthKey {
         let opened = key.open_in_place(nonce, place, &mut bytes).ok();
         let told = opened.and_then(|secret| Some(read(std::str::from_utf8(secret).ok()?)));
         bytes.fill(0);
-        // Or the compiler would leave that out, since nobody reads them any more.
+        // Prevent the compiler from eliminating the zeroing as a dead store.
         std::hint::black_box(&bytes);
         told
     }
 
-    /// Whether a secret has this mark; takes as long for one that is nearly right as for any other.
+    /// Checks `secret` against a fingerprint in constant time.
     pub fn is_marked(&self, secret: &str, mark: &SecretMark) -> bool {
         hmac::verify(&self.newest.comparing, secret.as_bytes(), mark.0.as_ref()).is_ok()
     }
 
-    /// The record of a key, which nobody can make or change without this secret, nor give to another key.
+    /// Encodes and signs an access key record. The signature covers `id`, so the record cannot be
+    /// reused for another key.
     pub fn sign(&self, id: AccessKeyId, key: &AccessKey) -> Vec<u8> {
         let key = access_key::encode(key);
         let proof = hmac::sign(&self.newest.recording, &signed_text(id, &key));
@@ -249,7 +256,7 @@ impl AuthKey {
         .encode()
     }
 
-    /// What a key is by its record.
+    /// Verifies and decodes an access key record.
     pub fn verify(&self, id: AccessKeyId, record: &[u8]) -> Result<AccessKey, RecordError> {
         let signed = SignedKey::decode(record).map_err(|_| RecordError::Forged)?;
         let version = self.version(signed.version);
@@ -259,13 +266,14 @@ impl AuthKey {
         Ok(access_key::decode(&signed.key)?)
     }
 
-    /// Proves that whoever has written a line of an audit log has this secret.
+    /// Returns the proof for an audit log line: the key version and an HMAC of the line.
     pub fn prove(&self, line: &str) -> String {
         let proof = hmac::sign(&self.newest.auditing, line.as_bytes());
         format!("{}:{}", self.newest.number, URL_SAFE_NO_PAD.encode(proof))
     }
 
-    /// Whether a proof is one of a line; none where it was made with a version that is not here.
+    /// Verifies the proof of an audit log line. Returns `None` if it does not name a known key
+    /// version.
     pub fn has_proven(&self, line: &str, proof: &str) -> Option<bool> {
         let (number, proof) = proof.split_once(':')?;
         let version = self.version(number.parse().ok()?)?;
@@ -273,8 +281,10 @@ impl AuthKey {
         Some(hmac::verify(&version.auditing, line.as_bytes(), &proof).is_ok())
     }
 
-    /// A login that is good from now on, for [`limits::LOGIN_SECONDS`]: its name and, behind a dot, what proves it. Made with the oldest
-    /// version: nodes that have not read the newer ones yet know it, too, and can be told to.
+    /// Creates an admin login of the form `name.proof`, valid for [`limits::LOGIN_SECONDS`].
+    ///
+    /// Signs with the oldest version, so that nodes that have not loaded newer versions yet still
+    /// accept the login and can be instructed to reload.
     pub fn log_in(&self, now: SystemTime) -> String {
         let version = self.oldest();
         let now = now.duration_since(UNIX_EPOCH).unwrap_or_default();
@@ -284,7 +294,7 @@ impl AuthKey {
         format!("{name}.{}", URL_SAFE_NO_PAD.encode(proof))
     }
 
-    /// Whether a login counts.
+    /// Verifies the signature and expiry of an admin login.
     pub fn check_login(&self, name: &str, proof: &str, now: WallTime) -> Result<(), LoginError> {
         let parts = name.strip_prefix(LOGIN).and_then(|rest| rest.split_once('-'));
         let parts = parts.and_then(|(number, end)| Some((number.parse().ok()?, end.parse::<u64>().ok()?)));
@@ -293,11 +303,12 @@ impl AuthKey {
         let proof = URL_SAFE_NO_PAD.decode(proof).map_err(|_| LoginError::Unknown)?;
         hmac::verify(&version.signing, name.as_bytes(), &proof).map_err(|_| LoginError::Unknown)?;
         let now = now.as_millis() / 1000;
-        // `<=`: at its end it is over.
+        // The expiry time is exclusive.
         if end <= now {
             return Err(LoginError::Ended);
         }
-        // Twice: clocks differ. More would be a login for ever.
+        // Allow twice the lifetime for clock skew. Without a cap, a login could be valid
+        // indefinitely.
         if end - now > 2 * limits::LOGIN_SECONDS {
             return Err(LoginError::TooLong);
         }
@@ -305,17 +316,17 @@ impl AuthKey {
     }
 }
 
-/// Names of keys all have the same length, so none can take in a piece of what follows.
+/// Returns the bytes to sign. Key IDs have a fixed length, so the concatenation is unambiguous.
 fn signed_text(id: AccessKeyId, key: &[u8]) -> Vec<u8> {
     [id.to_string().as_bytes(), key].concat()
 }
 
-/// A name for a key, which no other key has or will have.
+/// Generates a random, unique access key ID.
 pub fn new_key_id() -> AccessKeyId {
     AccessKeyId::new(u128::from_le_bytes(random()))
 }
 
-/// A secret for a key, as text.
+/// Generates a random base64url-encoded secret.
 pub fn new_secret() -> String {
     URL_SAFE_NO_PAD.encode(random::<SECRET_BYTES>())
 }
@@ -458,7 +469,7 @@ mod tests {
             assert!(!error.to_string().contains(&secret[1..]), "{error}");
         }
         assert!(matches!(parsed(ABOUT), Err(AuthKeyError::Empty { .. })));
-        // Or it would stay in force after it was stolen.
+        // A recreated file must have new fingerprints, or a stolen key would stay in use.
         let marks = |line: &str| parsed(line).unwrap().marks();
         assert_eq!(marks(&one), marks(&format!("{ABOUT}{one}")));
         assert_ne!(marks(&one), marks(&new_line(1)));

@@ -1,5 +1,8 @@
-//! Temporary keys (decision 0044). None is stored: its token says all about it, and its id and secret follow from the token and `auth.key`. So
-//! every node knows it at once. The token is signed and not encrypted, and must hold no secret.
+//! Stateless temporary credentials (decision 0044).
+//!
+//! The session token carries all attributes, and the access key ID and secret are derived from the
+//! token and `auth.key`, so every node accepts new credentials immediately. The token is signed but
+//! not encrypted, and must not contain secrets.
 
 use std::sync::LazyLock;
 
@@ -16,46 +19,48 @@ use crate::model::policy::Policy;
 use crate::wire::access_key::SignedKey;
 use crate::wire::{codec, hex};
 
-/// What the id of a temporary key begins with. That of no other key does.
+/// Access key ID prefix reserved for temporary credentials.
 pub const ID_PREFIX: &str = "temp";
 const FORMAT: u8 = 1;
 
-/// Stands in for `auth.key` where a node has none. Anybody can sign with it, and gets no more than strangers have. No file has a version 0.
+/// Publicly known substitute for `auth.key` on nodes that have none. Tokens signed with it grant
+/// only anonymous access. Key files never contain version 0.
 static OF_STRANGERS: LazyLock<Version> = LazyLock::new(|| Version::new(0, STRANGER_SECRET.as_bytes()));
 
-/// What a token says. It gives no rights: those are the parent's, as they are at each request.
+/// The contents of a session token. The token grants no permissions of its own: each request is
+/// checked against the parent key's current permissions.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TemporaryKey {
-    /// None where a stranger has made it, at a node that knows no keys.
+    /// `None` if issued to an anonymous client by a node without access keys.
     pub parent: Option<Parent>,
-    /// What the audit log calls it.
+    /// Session name recorded in the audit log.
     pub session: String,
-    /// From then on it is refused.
+    /// Expiry time (exclusive).
     pub until: WallTime,
-    /// It may do only what this allows, too.
+    /// Session policy that further restricts the parent's permissions.
     pub policy: Option<Policy>,
 }
 
-/// The key that a temporary one was made with.
+/// The access key that issued temporary credentials.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Parent {
-    /// Its id.
     pub id: AccessKeyId,
-    /// Which of its secrets: what a thief has made with one must end when that is rotated away.
+    /// Hash of the secret used, so that rotating a stolen secret also invalidates credentials
+    /// issued with it.
     secret_hash: [u8; 32],
 }
 
-/// What the holder of a temporary key gets.
+/// Temporary credentials as returned to the client.
 pub struct Credentials {
-    /// The access key id.
+    /// The access key ID.
     pub id: String,
     /// The secret access key.
     pub secret: String,
-    /// Goes with each request.
+    /// The session token, sent with every request.
     pub token: String,
 }
 
-/// Why a token does not count.
+/// The reason a session token was rejected.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum TokenError {
     #[error(
@@ -74,7 +79,8 @@ pub enum TokenError {
 }
 
 impl TemporaryKey {
-    /// Signs it with the oldest version of `auth.key`, which nodes know that have not read the newer ones yet.
+    /// Issues credentials. Signs with the oldest version of `auth.key`, so that nodes that have not
+    /// loaded newer versions yet accept them.
     pub fn issue(&self, auth_key: Option<&AuthKey>) -> Credentials {
         let version = auth_key.map_or(&*OF_STRANGERS, AuthKey::oldest);
         let key = codec::encode_versioned(FORMAT, self);
@@ -91,7 +97,8 @@ impl TemporaryKey {
         }
     }
 
-    /// The key that an id and a token stand for, and its secret. Whether its parent still counts is not looked at.
+    /// Verifies an ID and token, and returns the token's contents and the derived secret. Does not
+    /// check that the parent key is still valid.
     pub fn read(
         auth_key: Option<&AuthKey>,
         (id, token): (&str, &str),
@@ -105,11 +112,12 @@ impl TemporaryKey {
         hmac::verify(&version.issuing, &signed.key, &signed.proof).map_err(|_| TokenError::Unknown)?;
         let key: Self =
             codec::decode_versioned("a token", FORMAT, &signed.key).map_err(|_| TokenError::Unknown)?;
-        // `<=`: at its end it is over.
+        // The expiry time is exclusive.
         if key.until <= now {
             return Err(TokenError::Expired);
         }
-        // Twice: clocks differ. One that is a year ahead must not make keys for a year.
+        // Allow twice the maximum lifetime for clock skew. A node whose clock is a year ahead must
+        // not issue credentials that last a year.
         if key.until.millis_since(now) > 2 * 1000 * limits::TEMPORARY_KEY_SECONDS_MAX {
             return Err(TokenError::TooLong);
         }
@@ -118,14 +126,15 @@ impl TemporaryKey {
 }
 
 impl Parent {
-    /// A key with one of its secrets. That has 256 random bits, so its hash tells nothing.
+    /// Identifies an access key and one of its secrets. The secret has 256 random bits, so its hash
+    /// is safe to expose.
     pub fn new(id: AccessKeyId, secret: &str) -> Self {
         let secret_hash = blake3::derive_key("atoll names the secret of a parent key", secret.as_bytes());
         Self { id, secret_hash }
     }
 }
 
-/// As long as the ids of other keys.
+/// Derives the access key ID, which has the same length as a permanent ID.
 fn id_of(signed: &SignedKey) -> String {
     format!("{ID_PREFIX}{}", hex::encode(&signed.proof[..8]))
 }

@@ -1,4 +1,4 @@
-//! Arguments that several commands share: names, values from the command line, a file or stdin, and keys that make repeats safe.
+//! Arguments shared by several commands: record names, value sources and idempotency keys.
 
 use std::collections::hash_map::RandomState;
 use std::ffi::OsString;
@@ -16,10 +16,10 @@ use crate::cli::error::{CliError, note};
 use crate::model::ids::{Key, NameError, Namespace, SubKey};
 use crate::model::limits;
 
-/// Which record.
+/// Arguments that identify a record.
 #[derive(Debug, Args)]
 pub(crate) struct RecordArgs {
-    /// The namespace: 2 to 63 characters of a-z, 0-9 and '-'; to others than its tenant TENANT/NAME
+    /// Namespace: 2 to 63 characters of a-z, 0-9 and '-'; use TENANT/NAME from outside its tenant
     pub(crate) namespace: Namespace,
     /// The key: up to 1024 bytes of UTF-8
     #[arg(value_parser = parse_key, allow_negative_numbers = true)]
@@ -27,7 +27,6 @@ pub(crate) struct RecordArgs {
 }
 
 impl RecordArgs {
-    /// The record's name for a call.
     pub(crate) fn name(&self) -> RecordName<'_> {
         RecordName {
             namespace: &self.namespace,
@@ -46,10 +45,11 @@ pub(crate) fn parse_sub_key(text: &str) -> Result<SubKey, NameError> {
     SubKey::new(text)
 }
 
-/// Where a value on the command line comes from.
+/// The source of a value argument.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum ValueSource {
-    /// `-`. Nothing else means it: in a loop that reads a file, a variable that is empty would make the rest of the file the value.
+    /// `-`. Stdin is never implied: in a shell loop that reads a file, an empty variable would
+    /// otherwise consume the rest of the file as the value.
     Stdin,
     /// `@FILE`.
     File(OsString),
@@ -58,7 +58,7 @@ pub(crate) enum ValueSource {
 }
 
 impl ValueSource {
-    /// Reads the notation.
+    /// Parses `-`, `@FILE` or a literal value.
     pub(crate) fn parse(argument: OsString) -> Self {
         match argument.as_encoded_bytes() {
             b"-" => Self::Stdin,
@@ -67,12 +67,12 @@ impl ValueSource {
         }
     }
 
-    /// Gets the bytes as they are, at most as many as a value may have.
+    /// Reads the raw bytes, up to the maximum value size.
     pub(crate) fn read(self) -> Result<Bytes, CliError> {
         self.read_up_to(limits::VALUE_BYTES_MAX)
     }
 
-    /// Gets text that is read by somebody, such as JSON: without the byte order mark that other programs begin it with.
+    /// Reads text such as JSON, stripping any leading byte order mark.
     pub(crate) fn read_text(self, bytes_max: usize) -> Result<Bytes, CliError> {
         let name = self.name();
         let bytes = self.read_up_to(bytes_max)?;
@@ -108,33 +108,35 @@ impl ValueSource {
     }
 }
 
-/// Tells who has forgotten to name a file why nothing happens.
+/// Prints a hint if stdin is a terminal, so that the command does not appear to hang.
 pub(crate) fn note_terminal() {
     if io::stdin().is_terminal() {
         note("reading from the terminal; press Ctrl-D to finish");
     }
 }
 
-/// What makes it safe to repeat a write that must not be made twice.
+/// Arguments that make a non-idempotent write safe to retry.
 #[derive(Debug, Args)]
 pub(crate) struct IdempotencyArgs {
-    /// A repeat with the same key within 24 hours changes nothing: makes it safe to try again after a timeout [default: a new
-    /// one each time, which is shown when it is needed]
+    /// Makes it safe to retry after a timeout: repeating a write with the same key within 24 hours
+    /// has no effect [default: a random key, printed if a retry is needed]
     #[arg(long, value_name = "KEY")]
     idempotency_key: Option<String>,
 }
 
 impl IdempotencyArgs {
-    /// The key of this write.
+    /// Returns the given idempotency key, or generates a random one.
     pub(crate) fn key(self) -> String {
-        // The standard library's hash keys are random for each process and change with each use: 128 bits are never met again.
+        // `RandomState` is seeded randomly per process and differs on each use. With 128 bits,
+        // collisions are negligible.
         let random = || RandomState::new().build_hasher().finish();
         self.idempotency_key
             .unwrap_or_else(|| format!("atoll-{:016x}{:016x}", random(), random()))
     }
 }
 
-/// Tells who does not know whether a write was made how to repeat it without making it twice.
+/// Converts a client error. If the write's outcome is unknown, attaches the idempotency key needed
+/// to retry safely.
 pub(crate) fn repeatable(error: ClientError, key: &str) -> CliError {
     if error.may_have_run() {
         CliError::Unsure {
@@ -146,14 +148,14 @@ pub(crate) fn repeatable(error: ClientError, key: &str) -> CliError {
     }
 }
 
-/// What follows the `@`.
+/// Returns the file name in an `@FILE` argument.
 #[cfg(unix)]
 fn file_name(argument: &OsString) -> OsString {
     use std::os::unix::ffi::OsStrExt as _;
     std::ffi::OsStr::from_bytes(&argument.as_bytes()[1..]).to_owned()
 }
 
-/// What follows the `@`.
+/// Returns the file name in an `@FILE` argument.
 #[cfg(not(unix))]
 fn file_name(argument: &OsString) -> OsString {
     argument.to_string_lossy()[1..].into()
@@ -161,7 +163,7 @@ fn file_name(argument: &OsString) -> OsString {
 
 fn read_limited(source: impl Read, what: &str, limit: usize) -> Result<Bytes, CliError> {
     let mut bytes = Vec::new();
-    // One byte more than allowed tells "exactly full" from "too large".
+    // Read one extra byte to detect input that exceeds the limit.
     source
         .take(limit as u64 + 1)
         .read_to_end(&mut bytes)

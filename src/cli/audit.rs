@@ -1,4 +1,4 @@
-//! `atoll audit`: who has asked a node for what, and whether its log is as it has written it.
+//! `atoll audit`: prints and verifies a node's audit log.
 
 use std::path::PathBuf;
 use std::time::SystemTime;
@@ -17,7 +17,7 @@ use crate::ports::error_chain;
 /// Subcommands of `audit`.
 #[derive(Debug, Subcommand)]
 pub(crate) enum AuditCommand {
-    /// Print what is in the log of a node
+    /// Print a node's audit log
     #[command(after_help = "Example:
   atoll audit show --data /var/lib/atoll --since 2h --who ada
 
@@ -27,14 +27,15 @@ See docs/security.md for all fields.")]
     Show {
         #[command(flatten)]
         log: LogArgs,
-        /// Only from then on: 2h, 7days, 2026-11-21 or 2026-11-21T10:00:00Z
+        /// Only show events since this time: 2h, 7days, 2026-11-21 or 2026-11-21T10:00:00Z
         #[arg(long, value_name = "TIME", value_parser = parse_since)]
         since: Option<SystemTime>,
-        /// Only what this one has asked for: the id or the name of a key, a tenant, operator or stranger
+        /// Only show requests from this principal: an access key ID or name, a tenant, `operator`,
+        /// or `stranger` (anonymous clients)
         #[arg(long, value_name = "WHO")]
         who: Option<String>,
     },
-    /// Tell whether somebody has changed the log of a node
+    /// Check a node's audit log for tampering
     #[command(after_help = "Example:
   atoll audit verify --data /var/lib/atoll --auth-key certs/auth.key --endpoint http://10.0.0.2:8101
 
@@ -47,10 +48,10 @@ also detects a truncated log. Exits with code 1 if verification fails.")]
     },
 }
 
-/// Which log.
+/// Arguments that locate an audit log.
 #[derive(Debug, Args)]
 pub(crate) struct LogArgs {
-    /// The data folder of the node, which may run
+    /// Data directory of the node; the node may be running
     #[arg(long, value_name = "DIR", default_value = "/var/lib/atoll")]
     data: PathBuf,
 }
@@ -84,7 +85,7 @@ fn show(
                 let mut names = call.name.iter().chain(&call.claimed_key);
                 call.who == who || names.any(|name| name == who) || is_of_tenant
             };
-            // Texts sort as times do.
+            // RFC 3339 timestamps in UTC sort lexicographically.
             if since.is_some_and(|since| line.time.as_str() < since) || !who.is_none_or(is_meant) {
                 continue;
             }
@@ -98,7 +99,7 @@ fn show(
     Ok(Outcome::Success)
 }
 
-/// One line, whatever strangers have put into it.
+/// Formats an event as a single line, escaping untrusted input.
 fn describe(line: &Line) -> String {
     let call = &line.call;
     let who = match (&call.name, call.tenant) {
@@ -125,7 +126,8 @@ fn describe(line: &Line) -> String {
 }
 
 async fn check(log: &LogArgs, context: &mut Context) -> Result<Outcome, CliError> {
-    // Before the files are read: the log goes on meanwhile.
+    // Fetch the heads before reading the files. The log keeps growing, so a later head could be
+    // mistaken for truncation.
     let heads = match context.connection.client() {
         Ok(client) => client.audit_heads().await,
         Err(error) => Err(error),
@@ -176,7 +178,7 @@ fn unusable(error: &AuditError) -> CliError {
     CliError::Input(error_chain(error))
 }
 
-/// A time, or how long ago it was.
+/// Parses an absolute time, or a duration before now.
 fn parse_since(text: &str) -> Result<SystemTime, String> {
     let ago = humantime::parse_duration(text).ok();
     let ago = ago.and_then(|ago| SystemTime::now().checked_sub(ago));

@@ -1,15 +1,16 @@
-//! How long to wait before an idempotent call is repeated. Pure, but for [`jitter`].
+//! Exponential backoff for retrying idempotent requests. Deterministic except for [`jitter`].
 
 use std::time::Duration;
 
 use crate::cli::limits;
 use crate::ports::entropy::{Entropy as _, SystemEntropy};
 
-/// The delay before retry number `retry` (from 0).
+/// Returns the delay before the zero-based attempt `retry`.
 ///
-/// Doubles from [`limits::RETRY_DELAY_MIN`] to [`limits::RETRY_DELAY_MAX`], and is never shorter than what the node
-/// asked for. `jitter` in 0..1 spreads the connections, which failed together, so that they do not return together:
-/// the own delay is cut by up to half, the asked one grows by up to half.
+/// The backoff doubles from [`limits::RETRY_DELAY_MIN`] to [`limits::RETRY_DELAY_MAX`]. The node's
+/// `Retry-After`, capped at `RETRY_AFTER_MAX`, is a lower bound. `jitter`, in `0..1`, keeps
+/// connections that failed together from retrying together: it shortens the backoff and extends
+/// `Retry-After`, each by up to half.
 pub(crate) fn delay(retry: u32, asked: Option<Duration>, jitter: f64) -> Duration {
     debug_assert!((0.0..1.0).contains(&jitter));
     let own = limits::RETRY_DELAY_MIN
@@ -23,7 +24,7 @@ pub(crate) fn delay(retry: u32, asked: Option<Duration>, jitter: f64) -> Duratio
     own.max(asked)
 }
 
-/// A random number in 0..1.
+/// Returns a random number in `0..1`.
 pub(crate) fn jitter() -> f64 {
     let bits = SystemEntropy.next_u64() >> 11;
     // 53 bits fit the mantissa, so both conversions are exact.

@@ -1,4 +1,4 @@
-//! `atoll batch`: several writes to keys of one group, all or none, as JSON.
+//! `atoll batch`: atomically applies a JSON batch of writes to keys in one group.
 
 use std::path::PathBuf;
 
@@ -22,13 +22,13 @@ All keys need the same tag in braces, which places them in the same partition.")
 pub(crate) struct BatchArgs {
     /// The namespace: 2 to 63 characters of a-z, 0-9 and '-'
     namespace: Namespace,
-    /// The file with the operations, as POST /v1/data/{namespace}/batch takes them; `-` reads stdin
+    /// JSON file in the body format of POST /v1/data/{namespace}/batch; `-` reads stdin
     file: PathBuf,
     #[command(flatten)]
     idempotency: IdempotencyArgs,
 }
 
-/// Runs `batch`: prints the answer as JSON.
+/// Runs `batch` and prints the response as JSON.
 pub(crate) async fn run(args: BatchArgs, context: &mut Context) -> Result<Outcome, CliError> {
     let source = if args.file.as_os_str() == "-" {
         ValueSource::Stdin

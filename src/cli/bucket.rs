@@ -1,4 +1,4 @@
-//! `atoll bucket`: buckets, and whether they keep old versions.
+//! `atoll bucket`: manages buckets and their versioning state.
 
 use clap::{Args, Subcommand, ValueEnum};
 use serde_json::json;
@@ -20,20 +20,20 @@ pub(crate) struct BucketArgs {
 /// Subcommands of `bucket`.
 #[derive(Debug, Subcommand)]
 enum BucketCommand {
-    /// Make a bucket
+    /// Create a bucket
     Create {
-        /// 3 to 63 characters of a-z, 0-9, '-' and '.'
+        /// Bucket name: 3 to 63 characters of a-z, 0-9, '-' and '.'
         name: String,
-        /// The region that decides about writes with conditions [default: the one that is asked]
+        /// Region that executes conditional writes [default: the region that receives this request]
         #[arg(long, value_name = "REGION")]
         home_region: Option<RegionId>,
     },
     /// List the buckets
     #[command(visible_alias = "ls")]
     List,
-    /// Delete a bucket that has no objects
+    /// Delete an empty bucket
     Rm { name: String },
-    /// Show whether a bucket keeps old versions, or change that
+    /// Show or change the versioning state of a bucket
     Versioning {
         name: String,
         #[arg(value_enum)]
@@ -43,9 +43,9 @@ enum BucketCommand {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 enum VersioningChange {
-    /// Keep what is overwritten or deleted from now on
+    /// Keep previous versions when objects are overwritten or deleted
     Enable,
-    /// Keep no more; what was kept stays
+    /// Stop creating versions; existing versions are kept
     Suspend,
 }
 

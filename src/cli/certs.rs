@@ -1,4 +1,4 @@
-//! `atoll certs`: makes the cluster's authority and the certificates of its nodes, as files.
+//! `atoll certs`: creates the cluster's certificate authority (CA) and node certificates as files.
 
 use std::path::PathBuf;
 use std::time::SystemTime;
@@ -10,18 +10,19 @@ use crate::transport::certificates::{
     Authority, CertificateError, CertificateFolder, Overwrite, Validity, create_authority,
 };
 
-/// Make the certificates that the nodes of a cluster trust each other by.
+/// Manage the certificates that nodes use to authenticate each other.
 #[derive(Debug, Subcommand)]
 pub(crate) enum CertsCommand {
-    /// Create the authority of a new cluster: ca.pem, which every node needs, and ca.key, which stays with you
+    /// Create the CA for a new cluster: ca.pem, which every node needs, and ca.key, which must stay
+    /// private
     Init(InitArgs),
-    /// Issue the certificate of one node: NODE.pem and NODE.key
+    /// Issue a node certificate: NODE.pem and NODE.key
     Issue(IssueArgs),
-    /// Issue the certificate that clients see where nodes speak HTTPS: https.pem and https.key
+    /// Issue the HTTPS certificate that nodes present to clients: https.pem and https.key
     Https(HttpsArgs),
-    /// Trust no other authority than that of ca.key from now on: the last step when one takes the place of another
+    /// Stop trusting every CA except the one that matches ca.key; the last step of a CA rotation
     Retire(RetireArgs),
-    /// Let all nodes refuse a certificate whose key may have been stolen
+    /// Revoke a certificate whose key may be compromised
     Revoke(RevokeArgs),
 }
 
@@ -31,16 +32,16 @@ pub(crate) struct InitArgs {
     /// Name of the cluster, as in regions.toml
     #[arg(long, value_name = "NAME")]
     cluster: ClusterName,
-    /// Folder to write to; it is created if missing
+    /// Output directory; created if missing
     #[arg(long, value_name = "DIR")]
     dir: PathBuf,
-    /// Days until the authority expires, and every certificate with it
+    /// Days until the CA expires, which also invalidates every certificate it issued
     #[arg(long, value_name = "DAYS", default_value_t = 3650)]
     days: u32,
-    /// Keep trusting the authority that is there, too: the first step to replace it while the cluster serves
+    /// Keep trusting the existing CA as well; the first step of an online CA rotation
     #[arg(long, conflicts_with = "force")]
     add: bool,
-    /// Replace an authority that is there; every node then needs a new certificate
+    /// Replace the existing CA; every node then needs a new certificate
     #[arg(long)]
     force: bool,
 }
@@ -48,7 +49,7 @@ pub(crate) struct InitArgs {
 /// Arguments of `atoll certs retire`.
 #[derive(Debug, Args)]
 pub(crate) struct RetireArgs {
-    /// Folder with ca.pem, ca.key and the certificates of the nodes
+    /// Directory containing ca.pem, ca.key and the node certificates
     #[arg(long, value_name = "DIR")]
     dir: PathBuf,
 }
@@ -56,10 +57,11 @@ pub(crate) struct RetireArgs {
 /// Arguments of `atoll certs revoke`.
 #[derive(Debug, Args)]
 pub(crate) struct RevokeArgs {
-    /// A node, whose certificates until now are all meant; or the SHA-256 fingerprint of one certificate
+    /// A node name, to revoke all certificates issued to it so far, or the SHA-256 fingerprint of
+    /// one certificate
     #[arg(value_name = "NODE|FINGERPRINT")]
     name: String,
-    /// Folder with ca.pem
+    /// Directory containing ca.pem
     #[arg(long, value_name = "DIR")]
     dir: PathBuf,
 }
@@ -70,16 +72,16 @@ pub(crate) struct IssueArgs {
     /// Region of the node, as in regions.toml
     #[arg(long, value_name = "REGION")]
     region: RegionId,
-    /// The node, as in regions.toml
+    /// Name of the node, as in regions.toml
     #[arg(long, value_name = "NODE")]
     node: NodeId,
-    /// Folder with ca.pem and ca.key, made by `atoll certs init`
+    /// Directory containing ca.pem and ca.key from `atoll certs init`
     #[arg(long, value_name = "DIR")]
     dir: PathBuf,
-    /// Days until the certificate expires; never later than the authority
+    /// Days until the certificate expires, capped at the CA's expiry
     #[arg(long, value_name = "DAYS", default_value_t = 365)]
     days: u32,
-    /// Replace a certificate that is there, to renew it
+    /// Replace the existing certificate to renew it
     #[arg(long)]
     force: bool,
 }
@@ -87,22 +89,23 @@ pub(crate) struct IssueArgs {
 /// Arguments of `atoll certs https`.
 #[derive(Debug, Args)]
 pub(crate) struct HttpsArgs {
-    /// Host names and IP addresses by which clients reach the nodes; `*.example.org` is any name with one part more
+    /// Host names and IP addresses that clients use to reach the nodes; a wildcard such as
+    /// `*.example.org` matches one label
     #[arg(long = "host", value_name = "HOST", required = true, value_delimiter = ',')]
     hosts: Vec<String>,
-    /// Folder with ca.pem and ca.key, made by `atoll certs init`
+    /// Directory containing ca.pem and ca.key from `atoll certs init`
     #[arg(long, value_name = "DIR")]
     dir: PathBuf,
-    /// Days until the certificate expires; never later than the authority
+    /// Days until the certificate expires, capped at the CA's expiry
     #[arg(long, value_name = "DAYS", default_value_t = 365)]
     days: u32,
-    /// Replace a certificate that is there, to renew it
+    /// Replace the existing certificate to renew it
     #[arg(long)]
     force: bool,
 }
 
 impl CertsCommand {
-    /// Does it; gives what was written and what comes next, for people.
+    /// Runs the command and returns a summary of the files written and the next steps.
     pub(crate) fn run(self) -> Result<String, CertificateError> {
         let now = SystemTime::now();
         match self {
@@ -187,7 +190,7 @@ fn https(args: &HttpsArgs, now: SystemTime) -> Result<String, CertificateError> 
     ))
 }
 
-/// The authority in the folder, as long as what it issues is good for something.
+/// Loads the CA from the certificate directory, failing if it has expired.
 fn authority_of(folder: &CertificateFolder, now: SystemTime) -> Result<Authority, CertificateError> {
     let authority = folder.load_authority()?;
     if authority.expires() < now {

@@ -1,4 +1,5 @@
-//! The commands that talk to running nodes, and how they run: one runtime, one output, one way to report errors.
+//! Dispatches the commands that connect to running nodes, with a shared runtime, output and error
+//! reporting.
 
 use std::process::ExitCode;
 
@@ -15,37 +16,37 @@ use crate::cli::{
     object, scrub, status,
 };
 
-/// Commands that talk to running nodes.
+/// Commands that connect to running nodes.
 #[derive(Debug, Subcommand)]
 pub(crate) enum ClientCommand {
     #[command(flatten)]
     Record(RecordCommand),
-    /// Make several writes to keys of one group, all or none
+    /// Apply several writes to keys in one group atomically
     Batch(batch::BatchArgs),
     /// List keys in byte order
     Keys(keys::KeysArgs),
     /// Configure or list namespaces
     #[command(subcommand)]
     Namespace(namespace::NamespaceCommand),
-    /// Move objects over S3, also whole folders: put, get, list, stat, rm, cp
+    /// Transfer and manage objects or whole directories over S3: put, get, list, stat, rm, cp
     Object(object::ObjectArgs),
-    /// Make, list and delete buckets, and let them keep old versions
+    /// Create, list and delete buckets, and configure versioning
     Bucket(bucket::BucketArgs),
     /// Load records from a file or a pipe into registers
     Load(load::LoadArgs),
-    /// Measure how fast a node answers, and after how long
+    /// Measure a node's throughput and latency
     Bench(bench::BenchArgs),
     /// Show regions, nodes, links, lag and backlog
     Status(status::StatusArgs),
-    /// Ask the node on this machine whether it is well: one line and an exit code, for health checks
+    /// Check the health of the local node; prints one line and sets the exit code
     Health(health::HealthArgs),
-    /// Tell whether all regions hold the same data
+    /// Check whether all regions hold the same data
     Digest(digest::DigestArgs),
-    /// Tell whether rows have changed on the disks without being written
+    /// Check stored rows for silent corruption
     Scrub(scrub::ScrubArgs),
-    /// Give all regions the same rows again where they differ, as one of them has them
+    /// Repair rows that differ between regions, using one region as the source of truth
     Repair(scrub::RepairArgs),
-    /// Show the versions that lost a conflict, with their bytes
+    /// Show the versions that lost a conflict, with their values
     Conflicts(conflicts::ConflictsArgs),
     /// Pause or resume the link to another region
     #[command(subcommand)]
@@ -53,29 +54,27 @@ pub(crate) enum ClientCommand {
     /// Show, add, drain or remove nodes of the region
     #[command(subcommand)]
     Node(nodes::NodeCommand),
-    /// Make the keys that clients show, and end them
+    /// Create, manage and revoke access keys
     #[command(subcommand)]
     Key(key::KeyCommand),
-    /// Show who has asked a node for what, and whether its log was changed
+    /// Show or verify a node's audit log
     #[command(subcommand)]
     Audit(audit::AuditCommand),
-    /// Keep a key for the commands that follow
+    /// Save an access key for later commands
     Login(login::LoginArgs),
-    /// Show the configuration of a node, or let it read regions.toml again
+    /// Show a node's configuration, or reload regions.toml
     #[command(subcommand)]
     Config(config::ConfigCommand),
 }
 
-/// What a client command works with.
+/// Connection settings and output shared by client commands.
 pub(crate) struct Context {
-    /// Which node to ask, and how.
     pub(crate) connection: ConnectionArgs,
-    /// Where the result goes.
     pub(crate) output: Output,
 }
 
 impl Context {
-    /// Prints a result: for scripts where JSON is asked for, else for people.
+    /// Prints `json` if `--json` is set, and `text` otherwise.
     pub(crate) fn show(&mut self, json: &impl Serialize, text: &str) -> Result<(), CliError> {
         if self.connection.json {
             self.output.json(json)
@@ -85,7 +84,7 @@ impl Context {
     }
 }
 
-/// Runs a command to its exit code.
+/// Runs a command and returns its exit code.
 pub(crate) fn run(
     connection: ConnectionArgs,
     command: impl AsyncFnOnce(&mut Context) -> Result<Outcome, CliError>,
@@ -106,12 +105,12 @@ pub(crate) fn run(
     };
     let result = runtime.block_on(async {
         let outcome = command(&mut context).await;
-        // Also after an error: what was printed before it belongs to the reader.
+        // Flush even after an error, so that partial output is not lost.
         let flushed = context.output.flush();
         let outcome = outcome?;
         flushed.map(|()| outcome)
     });
-    // A read of stdin that is still waiting must not hold the exit back.
+    // A pending stdin read must not block the exit.
     runtime.shutdown_background();
     match result {
         Ok(outcome) => outcome.exit_code(),

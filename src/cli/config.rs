@@ -1,4 +1,4 @@
-//! `atoll config`: the configuration that the asked node runs with, and reading it again.
+//! `atoll config`: shows or reloads a node's configuration.
 
 use std::time::{Duration, Instant};
 
@@ -8,17 +8,17 @@ use crate::cli::client::cluster::NodeConfiguration;
 use crate::cli::client_command::Context;
 use crate::cli::error::{CliError, Outcome};
 
-/// How often is asked whether it is in force.
+/// Interval between checks for whether a reload has taken effect.
 const LOOK_INTERVAL: Duration = Duration::from_millis(200);
-/// A node needs a second or two.
+/// Maximum time to wait for a reload, which normally takes a second or two.
 const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Subcommands of `config`.
 #[derive(Debug, Subcommand)]
 pub(crate) enum ConfigCommand {
-    /// Show which version of regions.toml the node runs with
+    /// Show the active version of regions.toml
     Show,
-    /// Let the node read its regions.toml again, without a restart
+    /// Reload the node's regions.toml without a restart
     #[command(
         after_help = "Requests pause for a second or two during a reload. Changes that would orphan
 data are rejected. Reload one node at a time:

@@ -1,4 +1,4 @@
-//! `atoll conflicts`: the ledger of versions that lost.
+//! `atoll conflicts`: lists the losing versions in the conflict log.
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
@@ -11,7 +11,7 @@ use crate::cli::pages::Pages;
 use crate::cli::text;
 use crate::model::ids::Namespace;
 
-/// Characters of a lost value that are shown.
+/// Maximum number of characters to display from a losing value.
 const VALUE_CHARS_SHOWN: usize = 60;
 
 /// Arguments of `conflicts`.
@@ -22,10 +22,10 @@ const VALUE_CHARS_SHOWN: usize = 60;
 
 Prints one line per losing version. --json prints one object per line, with the full value.")]
 pub(crate) struct ConflictsArgs {
-    /// Only this namespace
+    /// Only show conflicts in this namespace
     #[arg(long)]
     namespace: Option<Namespace>,
-    /// At most so many; all if not given
+    /// Maximum number of entries [default: all]
     #[arg(long, value_name = "N")]
     limit: Option<u64>,
 }
@@ -49,7 +49,7 @@ pub(crate) async fn run(args: ConflictsArgs, context: &mut Context) -> Result<Ou
     Ok(Outcome::Success)
 }
 
-/// One line for a ledger entry; fields that the node left out are skipped.
+/// Formats a conflict log entry as one line, with placeholders for missing fields.
 fn describe(entry: &Value) -> String {
     let field = |name: &str| match &entry[name] {
         Value::String(text) => text::escape(text).into_owned(),
@@ -60,7 +60,7 @@ fn describe(entry: &Value) -> String {
         .as_str()
         .map(|encoded| STANDARD.decode(encoded))
     {
-        // Fields of maps hold JSON, which has its own quotes.
+        // Map fields hold JSON, which has its own quotes.
         Some(Ok(bytes)) if entry["type"] == "map" => text::preview_json(&bytes, VALUE_CHARS_SHOWN),
         Some(Ok(bytes)) => text::preview(&bytes, VALUE_CHARS_SHOWN),
         _ => "(no value)".to_owned(),

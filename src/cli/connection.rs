@@ -1,4 +1,4 @@
-//! Options that every client command understands: which node to ask, and with which guarantees.
+//! Options shared by all client commands: endpoints, credentials and consistency.
 
 use std::ffi::OsString;
 use std::path::{Path, PathBuf};
@@ -11,13 +11,14 @@ use crate::cli::credentials::ShownKey;
 use crate::cli::endpoints::BaseUrl;
 use crate::model::limits::REQUEST_TIMEOUT_MS_MAX;
 
-/// Which node to ask and how to print.
+/// Connection and output options.
 #[derive(Debug, Clone, Args)]
 pub(crate) struct ConnectionArgs {
-    /// The node to talk to; may be given several times
+    /// Node to connect to; may be repeated
     ///
-    /// Commands on data use the first one; `status` and `digest` ask all of them, and through them the regions that none of them
-    /// is in; `load` spreads its connections over them. Without it: http://127.0.0.1:8101.
+    /// Data commands use the first endpoint. `status` and `digest` query all endpoints and reach
+    /// any remaining regions through them. `load` spreads its connections across all endpoints.
+    /// Defaults to `http://127.0.0.1:8101`.
     #[arg(
         long = "endpoint",
         env = "ATOLL_ENDPOINT",
@@ -28,7 +29,7 @@ pub(crate) struct ConnectionArgs {
     )]
     pub(crate) endpoints: Vec<BaseUrl>,
 
-    /// Print JSON for scripts, where output has structure
+    /// Print structured output as JSON
     #[arg(long, global = true, help_heading = "Connection")]
     pub(crate) json: bool,
 
@@ -36,26 +37,28 @@ pub(crate) struct ConnectionArgs {
     pub(crate) options: RequestOptions,
 }
 
-/// Guarantees and deadlines of requests, and who may answer them.
+/// Consistency, timeout, authentication and TLS options for requests.
 #[derive(Debug, Clone, Args)]
 pub(crate) struct RequestOptions {
-    /// What must hold before a write is acknowledged or a read answered; the namespace's default if not given
+    /// Consistency level for reads and writes [default: the namespace's default level]
     #[arg(long, value_name = "LEVEL", global = true, help_heading = "Connection")]
     pub(crate) consistency: Option<Consistency>,
 
-    /// Session token of an earlier answer (`--json` shows it): this request sees at least what that one did
+    /// Session token from an earlier response (shown by `--json`); guarantees that this request
+    /// sees at least the same state
     #[arg(long, value_name = "TOKEN", global = true, help_heading = "Connection")]
     pub(crate) session: Option<String>,
 
-    /// Log in with the cluster's auth.key, as an admin [default: the key in ATOLL_KEY, or that of `atoll login`]
+    /// Log in as an admin with the cluster's auth.key [default: the key in ATOLL_KEY, or the key
+    /// saved by `atoll login`]
     #[arg(long, value_name = "FILE", global = true, help_heading = "Connection")]
     pub(crate) auth_key: Option<PathBuf>,
 
-    /// What comes before all that.
+    /// A key that takes precedence over all other credential sources.
     #[arg(skip)]
     pub(crate) key: Option<ShownKey>,
 
-    /// Deadline that the node gets for each request
+    /// Server-side timeout for each request, in milliseconds
     #[arg(
         long,
         value_name = "N",
@@ -80,17 +83,18 @@ pub(crate) struct RequestOptions {
 }
 
 impl RequestOptions {
-    /// Empty is what is left of a variable that nobody has filled.
+    /// Returns the CA file, if set. An empty value, as from a blank environment variable, counts as
+    /// unset.
     pub(crate) fn authorities(&self) -> Option<&Path> {
         self.ca.as_deref().filter(|path| !path.is_empty()).map(Path::new)
     }
 }
 
-/// The consistency levels of the HTTP contract.
+/// The consistency levels of the HTTP API.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 #[value(rename_all = "snake_case")]
 pub(crate) enum Consistency {
-    /// This node's applied state, no check
+    /// This node's applied state, which may be stale
     Eventual,
     /// A majority of the region's nodes
     LocalQuorum,
@@ -101,7 +105,7 @@ pub(crate) enum Consistency {
 }
 
 impl Consistency {
-    /// The name in headers.
+    /// Returns the name used in HTTP headers.
     pub(crate) fn as_str(self) -> &'static str {
         match self {
             Self::Eventual => "eventual",
@@ -113,7 +117,7 @@ impl Consistency {
 }
 
 impl ConnectionArgs {
-    /// The nodes that were named, or the one that is asked when nobody names one.
+    /// Returns the configured endpoints, or the default endpoint if there are none.
     pub(crate) fn nodes(&self) -> Vec<BaseUrl> {
         if self.endpoints.is_empty() {
             return vec![BaseUrl::default_node()];
@@ -121,7 +125,7 @@ impl ConnectionArgs {
         self.endpoints.clone()
     }
 
-    /// A client of the node that commands on data talk to.
+    /// Creates a client for the first endpoint, which data commands use.
     pub(crate) fn client(&self) -> Result<Client, ClientError> {
         Client::new(self.nodes().swap_remove(0), &self.options)
     }
@@ -129,7 +133,7 @@ impl ConnectionArgs {
 
 #[cfg(test)]
 impl RequestOptions {
-    /// As when nothing is given.
+    /// Returns the default options.
     pub(crate) fn for_test() -> Self {
         Self {
             consistency: None,

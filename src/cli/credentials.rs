@@ -1,5 +1,6 @@
-//! Which key a command shows to a node: a login made from `auth.key`, the key in the environment, or the one that `atoll login` has kept
-//! for this node. Kept keys go to no other node than the one that they were given for.
+//! Selects the credentials for a command: a login derived from `auth.key`, a key from the
+//! environment, or a key saved by `atoll login`. A saved key is sent only to the endpoint it was
+//! saved for.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -20,27 +21,28 @@ use crate::ports::error_chain;
 use crate::transport::certificates::{Overwrite, write_whole};
 use crate::transport::https::ClientTls;
 
-/// What a request shows, `ID.SECRET`. No other text has it.
+/// A credential of the form `ID.SECRET`. Redacted in debug output.
 #[derive(Clone, PartialEq, Eq)]
 pub(crate) struct ShownKey(String);
 
 impl ShownKey {
-    /// What S3 gets of whoever has none.
+    /// Returns the well-known credential for anonymous S3 requests.
     pub(crate) fn stranger() -> Self {
         Self(format!("{STRANGER_ID}.{STRANGER_SECRET}"))
     }
 
-    /// Its name and its secret.
+    /// Returns the ID and the secret.
     pub(crate) fn parts(&self) -> (&str, &str) {
         self.0.split_once('.').expect("a key always contains a dot")
     }
 
-    /// What stands in the header `Authorization`.
+    /// Returns the value of the `Authorization` header.
     pub(crate) fn authorization(&self) -> String {
         format!("Bearer {}", self.0)
     }
 
-    /// Finds the one key in a text. Quotes, marks of editors and words such as `Bearer` come along with it from files and variables.
+    /// Extracts a key from `text`, ignoring quotes, byte order marks and words such as `Bearer`
+    /// that are often pasted with it. Returns `None` unless there is exactly one key.
     pub(crate) fn parse(text: &str) -> Option<Self> {
         let is_of_key = |letter: char| letter.is_ascii_alphanumeric() || "-_.".contains(letter);
         let words = text.split(|letter: char| !is_of_key(letter));
@@ -56,9 +58,10 @@ impl fmt::Debug for ShownKey {
     }
 }
 
-/// A key in the environment.
+/// Environment variable that holds an access key.
 const KEY_VARIABLE: &str = "ATOLL_KEY";
-/// The cluster's `auth.key`, for where nothing else is given: in the containers of nodes, whose owner is an admin anyway.
+/// Environment variable with the path of `auth.key`, used as a last resort. Intended for node
+/// containers, whose owner already has admin access.
 const AUTH_KEY_VARIABLE: &str = "ATOLL_AUTH_KEY";
 
 /// A login saved for one endpoint.
@@ -152,7 +155,7 @@ pub(crate) fn key_for(urls: &[BaseUrl], options: &RequestOptions) -> Result<Opti
     auth_key_file(options).map(|path| log_in(&path)).transpose()
 }
 
-/// The cluster's `auth.key`, where it is given, or there is one in the environment.
+/// Returns the path of `auth.key` from `--auth-key`, or from the environment if that file exists.
 pub(crate) fn auth_key_file(options: &RequestOptions) -> Option<PathBuf> {
     let variable = || std::env::var_os(AUTH_KEY_VARIABLE).filter(|value| !value.is_empty());
     let usual = || variable().map(PathBuf::from).filter(|path| path.exists());
@@ -167,7 +170,7 @@ pub(crate) fn load_auth_key(path: &Path) -> Result<AuthKey, ClientError> {
     auth_key.map_err(|error| ClientError::Setup(error_chain(&error)))
 }
 
-/// A login of whoever has the file.
+/// Creates an admin login from the `auth.key` file at `path`.
 pub(crate) fn log_in(path: &Path) -> Result<ShownKey, ClientError> {
     Ok(ShownKey(load_auth_key(path)?.log_in(SystemTime::now())))
 }
@@ -216,7 +219,7 @@ fn save_ca(file: &Path, ca: &Path) -> io::Result<String> {
     Ok(name)
 }
 
-/// `atoll/keys` in the folder for what programs keep.
+/// Returns the path of `atoll/keys` in the user's configuration directory.
 fn kept_file() -> Option<PathBuf> {
     let folder = |name| {
         std::env::var_os(name)
@@ -230,7 +233,8 @@ fn kept_file() -> Option<PathBuf> {
 /// Reads the login file, which has one line `URL KEY [CA]` per endpoint.
 fn read(file: &Path) -> io::Result<Vec<SavedLogin>> {
     let text = match fs::read_to_string(file) {
-        // Also where HOME is that of somebody else, or no folder: services and `sudo -u` have it so.
+        // Also covers a HOME that belongs to another user or is not a directory, as with services
+        // and `sudo -u`.
         Err(_) if !file.exists() => return Ok(Vec::new()),
         read => read?,
     };
@@ -271,7 +275,7 @@ mod tests {
         );
         let mode = |path: &Path| fs::metadata(path).unwrap().permissions().mode() & 0o777;
         assert_eq!((mode(&file), mode(file.parent().unwrap())), (0o600, 0o700));
-        // As HOME=/dev/null.
+        // Simulates `HOME=/dev/null`.
         assert!(read(&file.join("atoll").join("keys")).unwrap().is_empty());
     }
 

@@ -1,29 +1,31 @@
-//! How other programs write text: with a byte order mark, not as UTF-8, compressed. Pure.
+//! Detects byte order marks, UTF-16 and compression in input files. Performs no I/O.
 //!
-//! For what is read as text only. A value that is stored byte for byte (`atoll put`) does not pass here.
+//! Applies only to input that is parsed as text, not to values stored verbatim by `atoll put`.
 
-/// Why bytes are not the text that is wanted, and what makes it of them.
+/// The reason input is not usable as UTF-8 text. Each message explains how to convert it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum NotText {
-    /// As PowerShell and "Unicode text" of spreadsheets have it.
+    /// UTF-16, as written by PowerShell and by the "Unicode text" export of spreadsheets.
     #[error("the input is UTF-16: save it as UTF-8, or convert it with `iconv -f UTF-16 -t UTF-8`")]
     Utf16,
     /// Gzip or zstd.
     #[error("the input is compressed: decompress it first, for example with `zcat FILE | atoll … -`")]
     Compressed,
-    /// A workbook, too.
+    /// A ZIP archive, which includes spreadsheet workbooks.
     #[error("the input is a ZIP archive, such as a spreadsheet workbook: export the sheet as text")]
     Archive,
-    /// As very old programs for the Macintosh end lines.
+    /// Classic Mac OS line endings.
     #[error("the input uses bare carriage returns as line endings: convert it with `tr '\\r' '\\n'`")]
     CarriageReturns,
 }
 
-/// The text without its byte order mark, which is no part of it. `start` is its beginning, or all of it.
+/// Strips a UTF-8 byte order mark, and rejects UTF-16 and compressed input. `start` may be a prefix
+/// of the input.
 pub(crate) fn without_mark(start: &[u8]) -> Result<&[u8], NotText> {
     match start {
         [0xef, 0xbb, 0xbf, text @ ..] => Ok(text),
-        // Without a mark the zeros of Latin letters tell; two of them, since one may be meant.
+        // Without a byte order mark, detect UTF-16 by the zero bytes in Latin text. Require two,
+        // since a single NUL may be intentional.
         [0xff, 0xfe, ..] | [0xfe, 0xff, ..] | [1..=255, 0, 1..=255, 0, ..] | [0, 1..=255, 0, 1..=255, ..] => {
             Err(NotText::Utf16)
         }

@@ -1,4 +1,4 @@
-//! Which nodes a command asks: from `--endpoint`, and for whole-cluster commands from `regions.toml`.
+//! Resolves the nodes to contact from `--endpoint` and, for cluster-wide commands, `regions.toml`.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -11,39 +11,40 @@ use hyper::Uri;
 use crate::config::{ClusterConfig, ConfigError, HostPort, NodeConfig};
 use crate::transport::https::{ClientTls, TrustError};
 
-/// The node that is asked when nobody names one: the first region of `scripts/dev`.
+/// The default endpoint: the first region started by `scripts/dev`.
 const DEFAULT_NODE: &str = "http://127.0.0.1:8101";
 
-/// The ports that URLs leave out.
+/// Default port, which is omitted from URLs.
 const HTTP_PORT: u16 = 80;
 const HTTPS_PORT: u16 = 443;
 
-/// The configuration that is looked for when nobody names one.
+/// Configuration file used if `--config` is not given.
 const DEFAULT_CONFIG: &str = "regions.toml";
 
-/// Where a node's HTTP is: `http://host:port` or `https://host:port`, without a slash at the end.
+/// A node's base URL: `http://host:port` or `https://host:port`, without a trailing slash.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct BaseUrl {
     is_https: bool,
     address: HostPort,
-    /// What stands in front of all paths, where a gateway has it so.
+    /// Path prefix for all requests, if the node is behind a gateway.
     path: String,
-    /// The name that the node's certificate has, where that is not the host.
+    /// The name in the node's certificate, if it differs from the host.
     name: Option<String>,
 }
 
-/// Why an endpoint was not accepted. The message says what would be.
+/// Error for a malformed endpoint.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{0:?} is not an endpoint: use http://HOST:PORT or https://HOST:PORT, such as {DEFAULT_NODE}")]
 pub(crate) struct EndpointError(String);
 
 impl BaseUrl {
-    /// The node that is asked when nobody names one.
+    /// Returns the endpoint used if none is specified.
     pub(crate) fn default_node() -> Self {
         DEFAULT_NODE.parse().expect("the default endpoint is valid")
     }
 
-    /// A node of a configuration, at one of its addresses. Whichever that is, its certificate has the name by which clients dial it.
+    /// Returns the URL of a configured node at `address`. TLS always verifies the node's advertised
+    /// host name, regardless of the address.
     pub(crate) fn of_node(config: &ClusterConfig, node: &NodeConfig, address: HostPort) -> Self {
         Self {
             is_https: config.https.is_some(),
@@ -74,7 +75,7 @@ impl BaseUrl {
         self.is_https
     }
 
-    /// Host and port as URLs have them: without the port that is usual.
+    /// Returns the URL's host and port, omitting the scheme's default port.
     pub(crate) fn authority(&self) -> String {
         let usual = if self.is_https { HTTPS_PORT } else { HTTP_PORT };
         let address = self.address.to_string();
@@ -82,7 +83,8 @@ impl BaseUrl {
         short.unwrap_or(&address).to_owned()
     }
 
-    /// How clients make sure that it is the node; none where it speaks plain HTTP. `authorities` is a file with those that are trusted.
+    /// Returns the TLS settings for verifying the node, or `None` for plain HTTP. `authorities` is
+    /// a file of trusted CA certificates.
     pub(crate) fn tls(&self, authorities: Option<&Path>) -> Result<Option<ClientTls>, TrustError> {
         let name = self.name.as_deref().unwrap_or(self.address.host());
         self.is_https
@@ -94,7 +96,8 @@ impl BaseUrl {
 impl FromStr for BaseUrl {
     type Err = EndpointError;
 
-    /// Takes `http://host:port` and, since people type it, `host:port` and `http://host:port/v1`.
+    /// Parses `http://host:port`. Also accepts the common variants `host:port` and
+    /// `http://host:port/v1`.
     fn from_str(text: &str) -> Result<Self, EndpointError> {
         let invalid = || EndpointError(text.to_owned());
         let (scheme, rest) = text.trim().split_once("://").unwrap_or(("http", text.trim()));
@@ -114,7 +117,7 @@ impl FromStr for BaseUrl {
             path: path.strip_suffix("/v1").unwrap_or(path).to_owned(),
             name: None,
         };
-        // Only a path is left to be wrong.
+        // Only the path remains to be validated.
         match url.to_string().parse::<Uri>() {
             Ok(parsed) if parsed.query().is_none() && !path.contains('#') => Ok(url),
             _ => Err(invalid()),
@@ -129,36 +132,36 @@ impl fmt::Display for BaseUrl {
     }
 }
 
-/// A node to ask, and the region it should be in, as far as the configuration says.
+/// A node to contact and its configured region.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Endpoint {
-    /// Known before it answers only from `regions.toml`.
+    /// The region from `regions.toml`, or `None` if it is unknown until the node responds.
     pub(crate) region: Option<String>,
-    /// Where it is.
     pub(crate) url: BaseUrl,
 }
 
 impl Endpoint {
-    /// What it is called as long as it has not said so itself.
+    /// Returns the display name to use until the node reports its region.
     pub(crate) fn name(&self) -> String {
         self.region.clone().unwrap_or_else(|| self.url.to_string())
     }
 }
 
-/// Where whole-cluster commands find the nodes.
+/// Arguments that locate the nodes for cluster-wide commands.
 #[derive(Debug, Clone, Args)]
 pub(crate) struct SurveyArgs {
-    /// The cluster's configuration: its nodes are asked, and those of --endpoint [default: regions.toml in this folder,
-    /// unless --endpoint is given]. `status` and `digest` ask regions that nobody names through a node that knows them
+    /// Cluster configuration whose nodes are queried in addition to --endpoint [default:
+    /// ./regions.toml, unless --endpoint is given]. `status` and `digest` reach any remaining
+    /// regions through these nodes
     #[arg(long, value_name = "FILE")]
     config: Option<PathBuf>,
 }
 
 impl SurveyArgs {
-    /// The nodes to ask, each once; the default node where none is named.
+    /// Returns the deduplicated endpoints to query, or the default endpoint if there are none.
     ///
-    /// A `regions.toml` that merely lies in the folder is not used when endpoints are given: it may be of another
-    /// cluster, and mixing two would make `digest` report a difference that does not exist.
+    /// If endpoints are given, `./regions.toml` is not used implicitly. It may describe another
+    /// cluster, and mixing clusters would make `digest` report a false difference.
     pub(crate) fn endpoints(&self, given: &[BaseUrl]) -> Result<Vec<Endpoint>, ConfigError> {
         let default = Path::new(DEFAULT_CONFIG);
         let is_default = given.is_empty() && default.is_file();

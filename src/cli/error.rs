@@ -1,6 +1,7 @@
-//! Why a command failed, what to do about it, and with which exit code it ends.
+//! Command errors, hints and exit codes.
 //!
-//! Exit codes are part of the interface: 0 done, 1 failed, not found or not equal, 2 wrong usage.
+//! Exit codes are part of the interface: 0 for success, 1 for a failure or a negative result (not
+//! found, not equal), and 2 for a usage error.
 
 use std::error::Error as _;
 use std::io::{self, Write as _};
@@ -10,12 +11,12 @@ use crate::cli::client::ClientError;
 use crate::cli::text;
 use crate::config::ConfigError;
 
-/// How a command that did not fail ended.
+/// The result of a command that completed without an error.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Outcome {
-    /// Done, found, equal.
+    /// The command succeeded with a positive result.
     Success,
-    /// The answer is "no": not found, not contained, not equal. Already said on the output.
+    /// A negative result, such as not found or not equal, that has already been printed.
     Negative,
 }
 
@@ -34,17 +35,17 @@ impl Outcome {
     }
 }
 
-/// Why a command failed.
+/// An error that terminates a command.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum CliError {
     #[error(transparent)]
     Client(#[from] ClientError),
-    /// A write that must not be made twice has failed, and may have been made.
+    /// A non-idempotent write failed but may have been applied.
     #[error("{message}")]
     Unsure { message: String, key: String },
     #[error(transparent)]
     Config(#[from] ConfigError),
-    /// Arguments that cannot work. The message says what would.
+    /// Invalid arguments. The message explains the correct usage.
     #[error("{0}")]
     Usage(String),
     #[error("cannot {action}")]
@@ -53,21 +54,21 @@ pub(crate) enum CliError {
         #[source]
         source: io::Error,
     },
-    /// A file that was named has contents that cannot be used.
+    /// An input has invalid contents.
     #[error("{0}")]
     Input(String),
-    /// Whoever read the output stopped reading (`atoll keys … | head`): not a failure.
+    /// The output pipe was closed, as in `atoll keys … | head`. Not treated as a failure.
     #[error("the output pipe was closed")]
     OutputClosed,
 }
 
 impl CliError {
-    /// Prints the error with its causes and what to do, and gives the exit code.
+    /// Prints the error with its causes and a hint, and returns the exit code.
     pub(crate) fn report(&self) -> ExitCode {
         if matches!(self, Self::OutputClosed) {
             return ExitCode::SUCCESS;
         }
-        // Nothing can be done when stderr is closed too; a panic would hide the exit code.
+        // Ignore a closed stderr. Panicking would mask the exit code.
         let _ = writeln!(io::stderr(), "{}", self.describe());
         match self {
             Self::Usage(_) => ExitCode::from(2),
@@ -101,7 +102,7 @@ impl CliError {
     }
 }
 
-/// A note for people on stderr; lost silently when stderr is closed.
+/// Prints a message to stderr, ignoring write errors.
 pub(crate) fn note(message: &str) {
     let _ = writeln!(io::stderr(), "{message}");
 }

@@ -1,4 +1,4 @@
-//! A node for unit tests: an HTTP server on a free port that answers what a test says.
+//! A fake node for unit tests: an HTTP server on a free port that serves the test's router.
 
 use axum::Router;
 use axum::body::Body;
@@ -10,7 +10,7 @@ use crate::api::server::{ConnectionLimits, Server};
 use crate::cli::endpoints::BaseUrl;
 use crate::transport::https::test_certificate::TestCertificate;
 
-/// Serves until the test's runtime ends.
+/// Serves `router` until the test's runtime shuts down.
 pub(crate) async fn start(router: Router) -> BaseUrl {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let url = format!("http://{}", listener.local_addr().unwrap())
@@ -20,7 +20,7 @@ pub(crate) async fn start(router: Router) -> BaseUrl {
     url
 }
 
-/// The same with HTTPS, as nodes serve it.
+/// Serves `router` over HTTPS, using the same server as a real node.
 pub(crate) async fn start_https(router: Router, certificate: &TestCertificate) -> BaseUrl {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let url = format!("https://{}", listener.local_addr().unwrap())
@@ -28,7 +28,7 @@ pub(crate) async fn start_https(router: Router, certificate: &TestCertificate) -
         .unwrap();
     let limits = ConnectionLimits::for_test(100);
     let tls = Some(certificate.served().server_config());
-    // It goes on without what would stop it.
+    // The server keeps running after its handle is dropped.
     Server::start(listener, limits, tls, move |request: Request<Body>| {
         let answering = router.clone().oneshot(request);
         async move { answering.await.unwrap() }
@@ -36,8 +36,10 @@ pub(crate) async fn start_https(router: Router, certificate: &TestCertificate) -
     url
 }
 
-/// An address where nothing listens: one that was free a moment ago may be another test's by now, but no test is ever
-/// given a port of the system's own.
+/// Returns a URL on which nothing listens.
+///
+/// Uses a privileged port, because a recently freed ephemeral port could be reassigned to another
+/// test.
 pub(crate) fn unreachable_url() -> BaseUrl {
     "http://127.0.0.1:1".parse().unwrap()
 }

@@ -1,5 +1,5 @@
-//! `atoll health`: one question to the node on this machine, one line, and an exit code. For containers, which have no other
-//! tool to ask with.
+//! `atoll health`: probes the local node, prints one line and sets the exit code. Intended for
+//! containers that have no other HTTP client.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::path::PathBuf;
@@ -25,30 +25,30 @@ As a container health check:
   HEALTHCHECK CMD atoll health live"
 )]
 pub(crate) struct HealthArgs {
-    /// What to ask for
+    /// The probe to run
     #[arg(value_enum, default_value_t = Probe::Ready)]
     probe: Probe,
     /// The node on this machine, as in regions.toml
     #[arg(long, value_name = "NODE")]
     node: Option<NodeId>,
-    /// The cluster's configuration, which says where the node listens
+    /// Cluster configuration that contains the node's listen address
     #[arg(long, value_name = "FILE", default_value = "regions.toml", requires = "node")]
     config: PathBuf,
 }
 
-/// What a node is asked.
+/// A health probe.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub(crate) enum Probe {
-    /// Does it serve requests?
+    /// Check that the node can serve requests
     Ready,
-    /// Does its process answer? For what restarts it when it does not
+    /// Check that the process responds; use this to trigger restarts
     Live,
-    /// Should its region get traffic?
+    /// Check that the node's region should receive traffic
     Region,
 }
 
 impl Probe {
-    /// Its name in the path.
+    /// Returns the probe's URL path segment.
     pub(crate) fn name(self) -> &'static str {
         match self {
             Self::Ready => "ready",
@@ -88,7 +88,8 @@ fn line(probe: Probe, passes: bool, health: &Health) -> String {
     line
 }
 
-/// Where a node is reached on its own machine: one that listens on all addresses, on this machine's own.
+/// Returns the URL for reaching a node from its own machine. A wildcard listen address maps to
+/// loopback.
 fn local_url(config: &ClusterConfig, node: &NodeId) -> Result<BaseUrl, ConfigError> {
     let (_, node) = config.node(node)?;
     let listen = &node.http_listen;

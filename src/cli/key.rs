@@ -1,4 +1,4 @@
-//! `atoll key`: the keys that clients show, and the secret of the cluster on which they rest.
+//! `atoll key`: manages access keys and the cluster secret that protects them.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -18,13 +18,14 @@ use crate::model::ids::{Namespace, Tenant};
 use crate::model::limits;
 use crate::ports::error_chain;
 
-/// How often is asked which regions go by a change.
+/// Interval between checks for which regions have applied a change.
 const LOOK_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Subcommands of `key`.
 #[derive(Debug, Subcommand)]
 pub(crate) enum KeyCommand {
-    /// Make the secret of a cluster, auth.key: whoever has it is an admin, and nodes that have it ask everybody for a key
+    /// Create the cluster secret, auth.key, which grants admin access and enables authentication on
+    /// nodes that have it
     #[command(
         after_help = "Every node in every region needs the same file in its certificate directory.
 Nodes read it at startup and pick up new versions on `atoll config reload`.
@@ -35,64 +36,64 @@ Example:
   atoll key create web --role writer --namespace shop"
     )]
     Init {
-        /// Folder to write to, that of the certificates; it is created if missing
+        /// Certificate directory to write to; created if missing
         #[arg(long, value_name = "DIR")]
         dir: PathBuf,
-        /// Add another version to the file that is there: the first step when it was stolen
+        /// Add a new version to the existing file; the first step if the secret is compromised
         #[arg(long)]
         add: bool,
     },
-    /// Make a key for a client. Its secret is shown only now
+    /// Create an access key. Its secret is shown only once
     #[command(after_help = "Examples:
   atoll key create web --role writer --namespace shop
   atoll key create ada --role admin --tenant acme
 
 A tenant's keys can access only that tenant's resources. Tenant admins create further keys without --tenant.")]
     Create {
-        /// Whose key it is, for people
+        /// Human-readable name that identifies the key's owner
         name: String,
-        /// What it allows: reader, writer or admin
+        /// Role to grant: reader, writer or admin
         #[arg(long, value_parser = ["reader", "writer", "admin"])]
         role: String,
-        /// The tenant whose it is; that of whoever makes it if not given
+        /// Tenant that owns the key [default: the caller's tenant]
         #[arg(long)]
         tenant: Option<Tenant>,
-        /// Only with the data of this namespace, as the key's holder names it; may be given several times
+        /// Restrict the key to this namespace, named relative to the key's tenant; may be repeated
         #[arg(long, short)]
         namespace: Vec<Namespace>,
-        /// How many requests it may make in each second, in each region [default: as many as it likes]
+        /// Maximum requests per second in each region [default: unlimited]
         #[arg(long, value_name = "N", value_parser = rate_parser())]
         rate: Option<u32>,
-        /// How many of them may come at once after a pause [default: as many as in a second]
+        /// Maximum requests in a burst [default: same as --rate]
         #[arg(long, value_name = "N", requires = "rate", value_parser = rate_parser())]
         burst: Option<u32>,
-        /// A policy in the language of AWS, as JSON: what it may do of what its role allows [default: all of it]
+        /// AWS-style JSON policy that further restricts the role [default: no restrictions]
         #[arg(long, value_name = "FILE")]
         policy: Option<PathBuf>,
-        /// Return when all regions that can be reached know it
+        /// Wait until all reachable regions accept the key
         #[arg(long)]
         wait: bool,
     },
-    /// List the keys, without their secrets
+    /// List access keys, without their secrets
     List,
-    /// Change how often a key may be used
+    /// Change the rate limit of an access key
     Limit {
-        /// The key, by the name that `atoll key list` shows first
+        /// Access key ID, as shown by `atoll key list`
         id: String,
-        /// How many requests it may make in each second, in each region
+        /// Maximum requests per second in each region
         #[arg(long, value_name = "N", required_unless_present = "none", value_parser = rate_parser())]
         rate: Option<u32>,
-        /// How many of them may come at once after a pause [default: as many as in a second]
+        /// Maximum requests in a burst [default: same as --rate]
         #[arg(long, value_name = "N", requires = "rate", value_parser = rate_parser())]
         burst: Option<u32>,
-        /// As many as its holder likes
+        /// Remove the rate limit
         #[arg(long, conflicts_with_all = ["rate", "burst"])]
         none: bool,
-        /// Return when all regions that can be reached go by it
+        /// Wait until all reachable regions have applied the change
         #[arg(long)]
         wait: bool,
     },
-    /// Change what a key may do of what its role allows
+    /// Set the policy that restricts an access key's role
     #[command(
         after_help = "This policy limits a `writer` key to records under `public/` in the namespace `shop`:
   {\"Statement\": {\"Effect\": \"Allow\", \"Action\": \"atoll:*\", \"Resource\": \"arn:atoll:::shop/public/*\"}}
@@ -100,34 +101,35 @@ A tenant's keys can access only that tenant's resources. Tenant admins create fu
 `atoll key list --json` shows the current policies."
     )]
     Policy {
-        /// The key, by the name that `atoll key list` shows first
+        /// Access key ID, as shown by `atoll key list`
         id: String,
-        /// A policy in the language of AWS, as JSON
+        /// File containing an AWS-style JSON policy
         #[arg(required_unless_present = "none")]
         file: Option<PathBuf>,
-        /// All that its role allows
+        /// Remove the policy, granting the role's full permissions
         #[arg(long, conflicts_with = "file")]
         none: bool,
-        /// Return when all regions that can be reached go by it
+        /// Wait until all reachable regions have applied the change
         #[arg(long)]
         wait: bool,
     },
-    /// Give a key another secret, which is shown only now; the last one stays good for a while
+    /// Generate a new secret, shown only once; the previous secret remains valid for an overlap
+    /// period
     Rotate {
-        /// The key, by the name that `atoll key list` shows first
+        /// Access key ID, as shown by `atoll key list`
         id: String,
-        /// How long the last secret stays good
+        /// Number of seconds the previous secret remains valid
         #[arg(long, value_name = "N", default_value_t = limits::KEY_OVERLAP_SECONDS_DEFAULT)]
         overlap_seconds: u64,
-        /// Return when all regions that can be reached go by it
+        /// Wait until all reachable regions have applied the change
         #[arg(long)]
         wait: bool,
     },
-    /// End a key for good
+    /// Permanently revoke an access key
     Revoke {
-        /// The key, by the name that `atoll key list` shows first
+        /// Access key ID, as shown by `atoll key list`
         id: String,
-        /// Return when all regions that can be reached refuse it
+        /// Wait until all reachable regions reject the key
         #[arg(long)]
         wait: bool,
     },
@@ -140,7 +142,7 @@ fn rate_parser() -> RangedI64ValueParser<u32> {
 /// Runs `key`.
 #[expect(clippy::too_many_lines, reason = "one match arm per subcommand")]
 pub(crate) async fn run(command: KeyCommand, context: &mut Context) -> Result<Outcome, CliError> {
-    // Opens no connection yet.
+    // This does not open a connection yet.
     let client = context.connection.client();
     let (client, changed, wait) = match command {
         KeyCommand::Init { dir, add } => return init(&dir.join(auth::FILE_NAME), add, context),
@@ -202,7 +204,7 @@ pub(crate) async fn run(command: KeyCommand, context: &mut Context) -> Result<Ou
         }
     };
     if wait {
-        // Before that: a secret that was made must not be lost when the waiting is ended.
+        // Flush first, so that a new secret is not lost if the wait is interrupted.
         context.output.flush()?;
         wait_for_regions(&client, &changed).await?;
     }
@@ -225,7 +227,7 @@ fn init(path: &Path, add: bool, context: &mut Context) -> Result<Outcome, CliErr
     Ok(Outcome::Success)
 }
 
-/// The JSON in a file, which the node looks at.
+/// Reads a policy file as raw JSON. The node validates the policy itself.
 fn read_policy(path: &Path) -> Result<Box<RawValue>, CliError> {
     let text = std::fs::read_to_string(path).map_err(|source| CliError::Io {
         action: format!("read {}", path.display()),
@@ -240,11 +242,12 @@ fn secret_text(changed: &ChangedKey) -> String {
     format!("id      {id}\nsecret  {secret}\nkey     {id}.{secret}")
 }
 
-/// Waits until all regions that are heard go by a change of a key, and names the others.
+/// Waits until all reachable regions have applied a key change, and reports the remaining regions.
 async fn wait_for_regions(client: &Client, changed: &ChangedKey) -> Result<(), CliError> {
     let mut told = Vec::new();
     loop {
-        // Behind a balancer another region may answer, which has not heard of the change. It says so.
+        // A load balancer may route to a region that has not received the change. The session token
+        // makes that region report itself as unconfirmed.
         let (_, keys) = client.access_keys(changed.session.as_deref()).await?;
         let key = keys.keys.into_iter().find(|key| key.id == changed.id);
         let is_known = key.is_some();
@@ -285,7 +288,7 @@ async fn wait_for_regions(client: &Client, changed: &ChangedKey) -> Result<(), C
 
 fn table(keys: &[AccessKey]) -> String {
     let mut table = text::table(&["id", "name", "role", "namespaces", "limit", "state"], 0..0);
-    // It is short: no line below its head.
+    // The table is short, so omit the header separator.
     table.load_preset(presets::NOTHING);
     for key in keys {
         let state = match (&key.revoked, &key.rotated_until) {
@@ -336,7 +339,7 @@ mod tests {
     async fn an_answer_of_a_region_that_has_not_heard_of_the_change_does_not_end_the_waiting() {
         let asked = Arc::new(AtomicU64::new(0));
         let counted = Arc::clone(&asked);
-        // As behind a balancer: the first region that answers knows the key as it was before.
+        // Simulate a load balancer: the first response comes from a region with a stale key.
         let list = move |headers: HeaderMap| {
             let is_first = counted.fetch_add(1, Ordering::Relaxed) == 0;
             let lacks_it = is_first || headers["atoll-session"] != "seen";

@@ -22,22 +22,22 @@ Prints one key per line, to both terminals and pipes. Control characters and bac
 pub(crate) struct KeysArgs {
     /// The namespace
     namespace: Namespace,
-    /// Which type of records
+    /// Record type to list
     #[arg(long = "type", value_name = "TYPE", value_enum, default_value = "registers")]
     kind: RecordKind,
-    /// Only keys that start so
+    /// Only list keys with this prefix
     #[arg(long)]
     prefix: Option<String>,
-    /// Only keys after this one
+    /// Only list keys that sort after this key
     #[arg(long, value_name = "KEY")]
     after: Option<String>,
-    /// At most so many keys; all if not given
+    /// Maximum number of keys [default: all]
     #[arg(long, value_name = "N")]
     limit: Option<u64>,
-    /// Print keys as they are
+    /// Print keys without escaping
     #[arg(long, conflicts_with_all = ["null", "json"])]
     raw: bool,
-    /// Print keys as they are, with a NUL byte after each
+    /// Print keys without escaping, each followed by a NUL byte
     #[arg(long, short = '0', conflicts_with = "json")]
     null: bool,
 }
@@ -60,7 +60,8 @@ pub(crate) async fn run(args: KeysArgs, context: &mut Context) -> Result<Outcome
         for entry in &page.keys {
             print_entry(entry.get(), &args, context)?;
         }
-        // The reader of a pipe gets each page when it is there, and a reader that left ends the listing.
+        // Flush each page so that output streams through a pipe, and a closed pipe stops the
+        // listing.
         context.output.flush()?;
         pages.advance(page.keys.len(), page.next)?;
     }

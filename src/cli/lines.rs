@@ -1,10 +1,10 @@
-//! Lines of input of any size, in bounded memory.
+//! Reads lines from input of any size in bounded memory.
 //!
-//! Invariant: at most one line is held, and never more than [`limits::LINE_BYTES_MAX`] of it; a longer one is skipped
-//! to its end and reported, so that the lines after it keep their numbers.
+//! Invariant: at most one line of up to [`limits::LINE_BYTES_MAX`] bytes is buffered. A longer line
+//! is skipped and reported, so that later line numbers stay correct.
 //!
-//! A line ends with `\n` or `\r\n`, whoever wrote it, and a byte order mark at the start is no part of the first one. What is
-//! no UTF-8 text at all is an error of the input, not of each line.
+//! Lines end with `\n` or `\r\n`, and a leading byte order mark is stripped. Input in another
+//! encoding, such as UTF-16, produces a single error instead of one per line.
 
 use std::io;
 
@@ -16,13 +16,13 @@ use crate::cli::limits;
 /// One line of input.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct Line {
-    /// Counts from 1.
+    /// One-based line number.
     pub(crate) number: u64,
-    /// The bytes without the line end; `None` if there were more than are allowed.
+    /// Contents without the line terminator, or `None` if the line is too long.
     pub(crate) bytes: Option<Vec<u8>>,
 }
 
-/// Reads lines.
+/// Line reader with a bounded line length.
 #[derive(Debug)]
 pub(crate) struct LineReader<R> {
     input: R,
@@ -32,7 +32,6 @@ pub(crate) struct LineReader<R> {
 }
 
 impl<R: AsyncBufRead + Unpin> LineReader<R> {
-    /// Reads from `input`.
     pub(crate) fn new(input: R) -> Self {
         Self {
             input,
@@ -42,17 +41,17 @@ impl<R: AsyncBufRead + Unpin> LineReader<R> {
         }
     }
 
-    /// How much of the input was taken so far.
+    /// Returns the number of input bytes consumed so far.
     pub(crate) fn bytes_read(&self) -> u64 {
         self.bytes_read
     }
 
-    /// The number of the last line.
+    /// Returns the line number of the last line read.
     pub(crate) fn lines_read(&self) -> u64 {
         self.lines_read
     }
 
-    /// The next line; `None` at the end. The last line needs no line feed.
+    /// Returns the next line, or `None` at the end of the input. The final line feed is optional.
     pub(crate) async fn next(&mut self) -> io::Result<Option<Line>> {
         let mut bytes = Vec::new();
         let mut too_long = false;

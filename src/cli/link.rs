@@ -1,4 +1,4 @@
-//! `atoll link`: pauses and resumes replication between the asked region and another.
+//! `atoll link`: pauses and resumes replication between the endpoint's region and a peer region.
 
 use clap::Subcommand;
 
@@ -9,18 +9,19 @@ use crate::model::ids::RegionId;
 /// Subcommands of `link`.
 #[derive(Debug, Subcommand)]
 pub(crate) enum LinkCommand {
-    /// Stop sending to and taking from REGION, for maintenance and drills; survives a restart
+    /// Pause replication to and from REGION for maintenance or failure drills; persists across
+    /// restarts
     #[command(
         after_help = "Example: pause replication between us-east and eu-west while both keep serving requests
   atoll link pause eu-west --endpoint http://127.0.0.1:8101"
     )]
     Pause {
-        /// The other region
+        /// Peer region
         region: RegionId,
     },
-    /// Start again and catch up
+    /// Resume replication and catch up
     Resume {
-        /// The other region
+        /// Peer region
         region: RegionId,
     },
 }

@@ -1,4 +1,4 @@
-//! `atoll login`: keeps a key for later commands.
+//! `atoll login`: saves an access key for later commands.
 
 use std::io::{self, BufRead as _, IsTerminal as _, Read as _};
 
@@ -11,7 +11,7 @@ use crate::cli::credentials::{self, ShownKey};
 use crate::cli::endpoints::{BaseUrl, SurveyArgs};
 use crate::cli::error::{CliError, Outcome, note};
 
-/// More than any key has.
+/// Maximum input length, larger than any valid access key.
 const KEY_BYTES_MAX: u64 = 1024;
 
 /// Arguments of `login`.
@@ -40,8 +40,9 @@ pub(crate) async fn run(args: LoginArgs, context: &mut Context) -> Result<Outcom
         None => read_key()?,
     };
     options.key = Some(key.clone());
-    // A wrong one shows now, and not with the next command. Every key may list namespaces. But a node that waits for its data cannot, and
-    // an admin must be able to find out why.
+    // Validate the key now instead of on the next command. Any key may list namespaces, but that
+    // fails on a node that is waiting for a resync. Admins must be able to diagnose such a node, so
+    // they read the configuration instead.
     let client = Client::new(nodes[0].clone(), options)?;
     match options.auth_key {
         Some(_) => drop(client.configuration().await?),
@@ -75,7 +76,7 @@ fn read_key() -> Result<ShownKey, CliError> {
         note("access key (ID.SECRET, input is hidden):");
         let mut hidden = shown.clone();
         hidden.local_modes.remove(LocalModes::ECHO);
-        // Where that does not work it is seen, and works all the same.
+        // If echo cannot be disabled, the key is visible but login still works.
         let _ = tcsetattr(&stdin, OptionalActions::Now, &hidden);
     }
     let read = stdin.lock().take(KEY_BYTES_MAX).read_line(&mut line);

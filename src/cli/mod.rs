@@ -1,8 +1,9 @@
-//! The command line: what people and scripts call. Turns arguments into calls and answers into text and exit codes.
+//! The command-line interface. Turns arguments into requests, and responses into text and exit
+//! codes.
 //!
-//! Two kinds of commands stand beside each other in `Command`: those that are clients of running nodes
-//! (`client_command`; they depend on nothing but the HTTP contract), and those that run or prepare nodes.
-//! Nothing here decides anything about data.
+//! `Command` has two kinds of commands: clients of running nodes (`client_command`), which depend
+//! only on the HTTP API, and commands that run or set up nodes. This module contains no storage or
+//! replication logic.
 
 mod args;
 mod backoff;
@@ -55,7 +56,8 @@ use crate::cli::connection::ConnectionArgs;
 
 /// Atoll: an active-active, multi-region store
 ///
-/// Every region accepts every write, all regions converge to the same state, and `atoll digest` proves it.
+/// Every region accepts every write, all regions converge to the same state, and `atoll digest`
+/// proves it.
 #[derive(Debug, Parser)]
 #[command(name = "atoll", version, max_term_width = 110, after_help = EXAMPLES)]
 struct Cli {
@@ -79,18 +81,18 @@ Exit codes: 0 success; 1 failure, not found or not equal; 2 usage error.";
 
 #[derive(Debug, Subcommand)]
 enum Command {
-    /// Run all regions of a regions.toml in this process: for development
+    /// Run all regions of a regions.toml in one process, for development
     Dev(node::DevArgs),
-    /// Run one node, as in production
+    /// Run a single node, for production
     Serve(node::ServeArgs),
-    /// Make the certificates of a cluster
+    /// Create the certificates for a cluster
     #[command(subcommand)]
     Certs(certs::CertsCommand),
-    /// Check the data folder of a stopped node
+    /// Check the data directory of a stopped node
     Verify(node::VerifyArgs),
-    /// Run a relay that gives the links between regions delay, loss and partitions; change a running one
+    /// Run or control a relay that simulates latency, packet loss and partitions between regions
     Wan(lab::wan::WanArgs),
-    /// For drills: change registers in the data folder of a stopped node, as a fault would
+    /// Corrupt registers in the data directory of a stopped node, for failure drills
     #[command(hide = true)]
     Damage(lab::damage::DamageArgs),
     // Clients of running nodes.
@@ -98,12 +100,13 @@ enum Command {
     Client(ClientCommand),
 }
 
-/// Entry point of the binary: parses the arguments, runs the command, gives the exit code.
+/// Entry point of the binary. Parses the arguments, runs the command and returns the exit code.
 pub fn main() -> ExitCode {
     match Cli::try_parse() {
         Ok(cli) => run(cli),
         Err(error) => {
-            // The text of --help and of usage errors. Whoever has closed stdout (`--help | head`) has seen enough.
+            // Print the help text or usage error. A closed stdout (`--help | head`) is not a
+            // failure.
             let printed = error.print();
             if error.use_stderr() {
                 return ExitCode::from(2);

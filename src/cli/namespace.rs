@@ -1,4 +1,4 @@
-//! `atoll namespace`: how namespaces treat their records.
+//! `atoll namespace`: shows and changes namespace settings.
 
 use clap::{Args, Subcommand};
 use serde_json::{Map, Value};
@@ -13,17 +13,17 @@ use crate::model::ids::{NameError, Namespace, RegionId};
 /// Subcommands of `namespace`.
 #[derive(Debug, Subcommand)]
 pub(crate) enum NamespaceCommand {
-    /// Print a namespace's configuration, and how much it takes; one that was never configured has the defaults
+    /// Show a namespace's configuration and usage; an unconfigured namespace has the defaults
     #[command(visible_alias = "show")]
     Get {
-        /// The namespace; TENANT/ for all that a tenant has, which its own keys call /
+        /// Namespace, or TENANT/ for a whole tenant (/ when using one of the tenant's access keys)
         #[arg(value_parser = parse_name)]
         namespace: String,
     },
-    /// Configure a namespace; what is not given stays as it is
+    /// Configure a namespace; omitted settings are unchanged
     #[command(visible_alias = "set")]
     Put(NamespacePutArgs),
-    /// List the namespaces, how much each takes, and how much it may
+    /// List namespaces with their usage and quotas
     List,
 }
 
@@ -37,40 +37,43 @@ pub(crate) enum NamespaceCommand {
 
 The last example applies to the whole tenant acme. It requires an access key that does not belong to a tenant.")]
 pub(crate) struct NamespacePutArgs {
-    /// The namespace; TENANT/ for all that a tenant has
+    /// Namespace, or TENANT/ for a whole tenant
     #[arg(value_parser = parse_name)]
     namespace: String,
-    /// What happens to concurrent writes of a register: lww (last write wins), siblings (keep all) or custom:HANDLER
+    /// Policy for concurrent writes to a register: lww (last write wins), siblings (keep all) or
+    /// custom:HANDLER
     #[arg(long, value_name = "POLICY")]
     conflict_policy: Option<String>,
     /// The region that commits `strong` writes
     #[arg(long, value_name = "REGION")]
     home_region: Option<RegionId>,
-    /// Have no home region
+    /// Unset the home region
     #[arg(long, conflicts_with = "home_region")]
     no_home_region: bool,
-    /// Let the home region make all writes, from wherever they are sent
+    /// Forward all writes to the home region
     #[arg(long)]
     home_writes: bool,
-    /// Let every region write
+    /// Let every region commit writes locally
     #[arg(long, conflicts_with = "home_writes")]
     no_home_writes: bool,
-    /// The level of requests that name none
+    /// Consistency level for requests that do not specify one
     #[arg(long, value_name = "LEVEL")]
     default_consistency: Option<Consistency>,
-    /// The most records that it may have in each region; `none` for any number
+    /// Maximum number of records in each region; `none` for unlimited
     #[arg(long, value_name = "COUNT", value_parser = parse_limit)]
     quota_records: Option<Value>,
-    /// The most bytes of keys and values that it may have in each region, such as 10GiB; `none` for any number
+    /// Maximum total size of keys and values in each region, such as 10GiB; `none` for unlimited
     #[arg(long, value_name = "BYTES", value_parser = parse_limit)]
     quota_bytes: Option<Value>,
-    /// How many requests all keys of a tenant together may make in each second, in each region; `none` for any number
+    /// Maximum requests per second in each region, across all of a tenant's access keys; `none` for
+    /// unlimited
     #[arg(long, value_name = "COUNT", value_parser = parse_limit)]
     rate: Option<Value>,
-    /// How many of them may come at once after a pause [default: as many as in a second]
+    /// Maximum burst of requests after an idle period [default: the value of --rate]
     #[arg(long, value_name = "COUNT", requires = "rate", value_parser = parse_limit)]
     burst: Option<Value>,
-    /// Move the home although the old one is lost, with what it had not sent to others
+    /// Fail over to the new home region even though the old one is lost, along with its
+    /// unreplicated writes
     ///
     /// Also changes the conflict policy without waiting for unreachable regions.
     #[arg(long)]
@@ -78,7 +81,8 @@ pub(crate) struct NamespacePutArgs {
 }
 
 impl NamespacePutArgs {
-    /// What was given: the node leaves the rest as it is.
+    /// Returns the settings specified on the command line. The node leaves all other settings
+    /// unchanged.
     fn change(&self) -> Map<String, Value> {
         let home = self.home_region.map(|region| region.to_string());
         let level = self.default_consistency.map(Consistency::as_str);
@@ -109,7 +113,7 @@ impl NamespacePutArgs {
     }
 }
 
-/// What has settings.
+/// Parses a namespace name, `TENANT/` or `/`.
 fn parse_name(text: &str) -> Result<String, NameError> {
     if text != "/" {
         Namespace::from_stored(text)?;
@@ -124,7 +128,7 @@ const UNITS: [(&str, u64); 4] = [
     ("TiB", 1 << 40),
 ];
 
-/// A number, with a unit behind it or not, as JSON has it.
+/// Parses an integer with an optional unit suffix into a JSON number, or `none` into null.
 fn parse_limit(text: &str) -> Result<Value, String> {
     if text == "none" {
         return Ok(Value::Null);

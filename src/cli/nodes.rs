@@ -1,4 +1,4 @@
-//! `atoll node`: the nodes of the asked node's region, and changing them while it serves.
+//! `atoll node`: lists the nodes in the endpoint's region and changes its membership online.
 
 use std::time::Duration;
 
@@ -12,24 +12,25 @@ use crate::cli::error::{CliError, Outcome, note};
 use crate::cli::text;
 use crate::model::ids::NodeId;
 
-/// How often is asked how far a change is.
+/// Interval between progress checks during a membership change.
 const LOOK_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Subcommands of `node`.
 #[derive(Debug, Subcommand)]
 pub(crate) enum NodeCommand {
-    /// Show the nodes of the region, and what they hold, vote for and lead
+    /// List the region's nodes with their replica, voter and leader counts
     List,
-    /// Let a node of regions.toml take part, or one that was drained take part again
+    /// Add a node listed in regions.toml to the region, or reactivate a drained node
     #[command(
         after_help = "The node must be running and listed in every node's regions.toml. It first receives replicas of its partitions.
 Example: add a second node to a single-node region
   atoll node add us-east-2 --endpoint http://127.0.0.1:8101"
     )]
     Add(ChangeArgs),
-    /// Let a node lead nothing, and vote only where there are too few others: before maintenance
+    /// Move leadership off a node before maintenance; it remains a voter only if there are too few
+    /// other nodes
     Drain(ChangeArgs),
-    /// Take a node out of the region, whether it runs or not
+    /// Remove a node from the region, whether or not it is running
     #[command(
         after_help = "Afterwards, the node can be stopped and deleted from regions.toml. To replace a node's \
          disk, remove the node, empty its data directory, start it and add it again."
@@ -37,18 +38,18 @@ Example: add a second node to a single-node region
     Remove {
         #[command(flatten)]
         change: ChangeArgs,
-        /// Also where partitions have fewer copies then than they should
+        /// Remove the node even if this leaves partitions under-replicated
         #[arg(long)]
         fewer_copies: bool,
     },
 }
 
-/// What all changes take.
+/// Arguments common to all membership changes.
 #[derive(Debug, Args)]
 pub(crate) struct ChangeArgs {
-    /// The node
+    /// Name of the node
     node: NodeId,
-    /// Return when the region has agreed on it, not when it is done
+    /// Return once the change is committed, without waiting for it to complete
     #[arg(long)]
     no_wait: bool,
 }
@@ -79,7 +80,7 @@ pub(crate) async fn run(command: NodeCommand, context: &mut Context) -> Result<O
     Ok(Outcome::Success)
 }
 
-/// Waits until the node and all partitions are as wanted, and says how far they are.
+/// Waits until the node and all partitions reach their target state, printing progress.
 async fn wait(
     client: &Client,
     change: &ChangeArgs,
@@ -109,7 +110,7 @@ async fn wait(
 fn table(nodes: &RegionNodes) -> String {
     let header = ["node", "state", "reachable", "replicas", "votes", "leads"];
     let mut table = text::table(&header, 3..6);
-    // It is short: no line below its head.
+    // The table is short, so omit the header separator.
     table.load_preset(presets::NOTHING);
     for node in &nodes.nodes {
         table.add_row([

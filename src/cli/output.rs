@@ -1,10 +1,10 @@
-//! What a command prints on stdout: raw bytes, lines or JSON, buffered.
+//! Buffered command output on stdout: raw bytes, lines or JSON.
 //!
-//! A reader that goes away (`| head`) becomes [`CliError::OutputClosed`], never a panic. Notes, progress and errors go
-//! to stderr and do not pass here.
+//! A closed pipe (`| head`) produces [`CliError::OutputClosed`] instead of a panic. Notes, progress
+//! and errors go to stderr and bypass this module.
 //!
-//! What other people wrote does not reach a terminal as commands to it: control characters are escaped but where bytes are
-//! asked for as they are.
+//! Control characters are escaped unless raw output is requested, so that untrusted data cannot
+//! inject terminal escape sequences.
 
 use std::fs::OpenOptions;
 use std::io::{self, BufWriter, IsTerminal as _, Write};
@@ -23,7 +23,6 @@ pub(crate) struct Output {
 }
 
 impl Output {
-    /// The process's stdout.
     pub(crate) fn stdout() -> Self {
         Self::new(Box::new(io::stdout()), io::stdout().is_terminal())
     }
@@ -43,7 +42,7 @@ impl Output {
         self.writer.write_all(bytes).map_err(write_error)
     }
 
-    /// Writes a line as it is.
+    /// Writes a line without escaping.
     pub(crate) fn raw_line(&mut self, line: &str) -> Result<(), CliError> {
         self.bytes(line.as_bytes())?;
         self.bytes(b"\n")
@@ -59,7 +58,8 @@ impl Output {
         self.raw_line(&text::json_line(&json))
     }
 
-    /// Writes the value of a register: byte for byte, but what a terminal can show where a person sees it directly.
+    /// Writes a register value verbatim. On a terminal, escapes text and replaces binary data with
+    /// a notice.
     pub(crate) fn value(&mut self, bytes: &[u8]) -> Result<(), CliError> {
         if !self.terminal {
             return self.bytes(bytes);
@@ -73,13 +73,12 @@ impl Output {
         }
     }
 
-    /// Hands everything to the reader.
     pub(crate) fn flush(&mut self) -> Result<(), CliError> {
         self.writer.flush().map_err(write_error)
     }
 }
 
-/// Prints what a command has to say that is no client of a node.
+/// Prints a line to stdout, for commands that do not connect to a node.
 pub(crate) fn tell(text: &str) -> Result<(), CliError> {
     let mut output = Output::stdout();
     output.line(text)?;

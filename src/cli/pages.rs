@@ -1,16 +1,16 @@
-//! Following a listing page by page. Pure.
+//! Pagination state for listings. Performs no I/O.
 //!
-//! Invariant: a listing ends, since a node whose cursor does not move is an error.
+//! Invariant: a listing terminates, because a cursor that does not advance is an error.
 
 use crate::cli::client::types::PageQuery;
 use crate::cli::error::CliError;
 use crate::model::limits;
 
-/// How far a listing has come.
+/// Position in a paginated listing.
 #[derive(Debug)]
 pub(crate) struct Pages {
     after: Option<String>,
-    /// None without a limit; 0 when the listing has ended.
+    /// Number of entries still to fetch: `None` if unlimited, and 0 once the listing has ended.
     remaining: Option<u64>,
 }
 
@@ -23,7 +23,8 @@ impl Pages {
         }
     }
 
-    /// The next page to ask for; none when the listing has ended or enough was shown.
+    /// Returns the query for the next page, or `None` if the listing has ended or reached its
+    /// limit.
     pub(crate) fn query(&self) -> Option<PageQuery<'_>> {
         let page = limits::LISTING_DEFAULT;
         let limit = self.remaining.map_or(page, |remaining| {
@@ -39,7 +40,7 @@ impl Pages {
         })
     }
 
-    /// Takes note of a page.
+    /// Advances past a received page. Fails if the cursor did not change.
     pub(crate) fn advance(&mut self, received: usize, next: Option<String>) -> Result<(), CliError> {
         if let Some(remaining) = &mut self.remaining {
             *remaining = remaining.saturating_sub(received as u64);

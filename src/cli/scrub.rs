@@ -1,4 +1,5 @@
-//! `atoll scrub` and `atoll repair`: whether rows have changed on the disks without being written, or differ between regions.
+//! `atoll scrub` and `atoll repair`: detect and repair rows that are corrupt on disk or have
+//! diverged between regions.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -14,7 +15,7 @@ use crate::cli::error::{CliError, Outcome};
 use crate::cli::survey::{self, Answered, Surveyed};
 use crate::cli::text;
 
-/// Pause between two looks with `--now`.
+/// Interval between progress checks with `--now`.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Arguments of `scrub`.
@@ -29,7 +30,8 @@ Only the nodes named by --config or --endpoint are queried. The exit code is 1 i
 pub(crate) struct ScrubArgs {
     #[command(flatten)]
     survey: SurveyArgs,
-    /// Read all rows now, as fast as the disks allow while clients are served, and wait for it
+    /// Scrub all rows now, as fast as the disks allow while serving clients, and wait for the
+    /// result
     #[arg(long)]
     now: bool,
 }
@@ -45,7 +47,7 @@ Also use this for a counter that was updated while its row was corrupt. All regi
 pub(crate) struct RepairArgs {
     #[command(flatten)]
     survey: SurveyArgs,
-    /// The region whose rows are right
+    /// Region whose rows are authoritative
     #[arg(long, value_name = "REGION")]
     from: String,
 }
@@ -68,11 +70,12 @@ pub(crate) async fn repair(args: RepairArgs, context: &mut Context) -> Result<Ou
     show(&scrub_now(&nodes, Some(&args.from)).await, true, context)
 }
 
-/// Begins it everywhere and waits until it has ended.
+/// Starts a scrub on all nodes and waits for it to finish.
 async fn scrub_now(nodes: &[Surveyed], trusted: Option<&str>) -> Vec<Report> {
     let begin = async |client: &Client, _: Option<&str>| client.begin_scrub(trusted).await;
     let mut reports = survey::ask_all(nodes, begin).await;
-    // A node that has not begun would tell of an earlier round afterwards, as if all were well.
+    // Keep the error of a node that failed to start. Polling it would return an earlier scrub's
+    // result and hide the failure.
     let have_begun: Vec<bool> = reports.iter().map(|report| report.result.is_ok()).collect();
     let is_busy = |report: &Report| matches!(&report.result, Ok((_, scrub)) if scrub.is_hurried);
     while reports.iter().any(is_busy) {
@@ -86,7 +89,8 @@ async fn scrub_now(nodes: &[Surveyed], trusted: Option<&str>) -> Vec<Report> {
     reports
 }
 
-/// `was_read`: all rows must have been, which a node has forgotten if it was restarted meanwhile.
+/// Prints the reports. If `was_read` is set, each node must report a completed scrub, which is not
+/// the case if it restarted in the meantime.
 fn show(reports: &[Report], was_read: bool, context: &mut Context) -> Result<Outcome, CliError> {
     let json: Vec<Value> = reports.iter().map(|report| report.to_json("scrub")).collect();
     let lines: Vec<String> = reports.iter().map(line).collect();
@@ -164,7 +168,8 @@ fn line(report: &Report) -> String {
     format!("{node}  {ended}; {found}{differs}{inside}{nodes}{regions}")
 }
 
-/// Else "nothing was damaged" would be taken for "all copies are equal".
+/// Lists the replicas that were not compared, so that "no corruption found" is not mistaken for
+/// "all replicas are equal".
 fn not_compared(kind: &str, copies: &BTreeMap<String, Vec<usize>>) -> String {
     let mut said = String::new();
     for (name, partitions) in copies {

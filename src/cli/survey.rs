@@ -1,7 +1,8 @@
-//! Asking all regions of a cluster at once, so that a dead node costs its own timeout and nothing else.
+//! Queries all regions of a cluster concurrently, so that an unreachable node costs only its own
+//! timeout.
 //!
-//! Who names one node asks all regions nevertheless: it knows the others, and passes the question on. Their own addresses may mean
-//! nothing where the command runs.
+//! One endpoint is enough to reach all regions: the node reports the other regions and forwards the
+//! query to them. Their addresses may not be reachable from the client.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -15,26 +16,26 @@ use crate::cli::endpoints::{Endpoint, SurveyArgs};
 use crate::cli::error::CliError;
 use crate::cli::{credentials, limits};
 
-/// A node to ask, with its connection kept for the next round.
+/// A node to query, with a client that is reused across rounds.
 pub(crate) struct Surveyed {
     endpoint: Endpoint,
     client: Client,
 }
 
-/// An answer, or why there is none.
+/// Response or error from one node.
 pub(crate) struct Answered<T> {
     pub(crate) endpoint: Endpoint,
-    /// It was asked for another region, the endpoint's.
+    /// Whether the node was only used to forward the query to `endpoint.region`.
     pub(crate) is_passed_on: bool,
     pub(crate) result: Result<T, ClientError>,
 }
 
-/// What tells which regions there are.
+/// A response that identifies the regions of the cluster.
 pub(crate) trait KnowsRegions {
-    /// The region that has answered.
+    /// Returns the region that responded.
     fn region(&self) -> Option<&str>;
 
-    /// All that it knows.
+    /// Returns the regions known to the responding node.
     fn regions(&self) -> impl Iterator<Item = &str>;
 }
 
@@ -42,7 +43,7 @@ impl<T> Answered<Said<T>>
 where
     Said<T>: KnowsRegions,
 {
-    /// For scripts: what the node has said, named after the question, or why it has said nothing.
+    /// Returns the result as JSON: either the response under the key `question`, or the error.
     pub(crate) fn to_json(&self, question: &str) -> Value {
         let endpoint = self.endpoint.url.to_string();
         match &self.result {
@@ -59,7 +60,7 @@ where
     }
 }
 
-/// Sets up the clients.
+/// Creates a client for each endpoint.
 pub(crate) fn prepare(args: &SurveyArgs, context: &Context) -> Result<Vec<Surveyed>, CliError> {
     let options = &context.connection.options;
     let options = RequestOptions {
@@ -83,8 +84,11 @@ pub(crate) fn prepare(args: &SurveyArgs, context: &Context) -> Result<Vec<Survey
     endpoints.into_iter().map(prepare).collect()
 }
 
-/// Asks all nodes at once, and then through them the regions that none of them is in. `ask` gets the region to ask for, if it is
-/// not the node's own. The answers are in the order of the nodes, then of the regions; both are as many as the configuration has.
+/// Queries all nodes concurrently, then queries the remaining regions through them.
+///
+/// `ask` receives the target region, or `None` for the node's local region. Results are in node
+/// order, followed by the forwarded results in region order. The configuration bounds the number of
+/// both.
 pub(crate) async fn ask_all<T: KnowsRegions>(
     nodes: &[Surveyed],
     ask: impl AsyncFn(&Client, Option<&str>) -> Result<T, ClientError>,

@@ -1,7 +1,7 @@
-//! Text for terminals: escapes, durations, sizes, tables. Pure.
+//! Text formatting for terminals: escaping, durations, sizes and tables. Performs no I/O.
 //!
-//! Keys, values and error texts come from other people. None of their control characters may reach a terminal or fake
-//! a line of output.
+//! Keys, values and error messages are untrusted. Their control characters must not reach a
+//! terminal or forge a line of output.
 
 use std::borrow::Cow;
 use std::fmt::Write as _;
@@ -9,21 +9,24 @@ use std::ops::Range;
 
 use comfy_table::{CellAlignment, Table, TableComponent, presets};
 
-/// Escapes control characters (`\n`, `\t`, `\u{1b}`, …) and the backslash, so that the result is one line and can be
-/// turned back into the original.
+/// Escapes control characters (`\n`, `\t`, `\u{1b}`, …) and the backslash, so that the result is
+/// one line and can be turned back into the original.
 pub(crate) fn escape(text: &str) -> Cow<'_, str> {
     let is_escaped = |c: char| c == '\\' || must_hide(c);
     replaced(text, is_escaped, |c, shown| shown.extend(c.escape_default()))
 }
 
-/// As [`escape`], but line feeds, tabs and backslashes stay: for messages and lines of several fields.
+/// Like [`escape`], but preserves line feeds, tabs and backslashes. Used for messages and
+/// tab-separated lines.
 pub(crate) fn escape_lines(text: &str) -> Cow<'_, str> {
     let is_hidden = |c: char| must_hide(c) && !matches!(c, '\n' | '\t');
     replaced(text, is_hidden, |c, shown| shown.extend(c.escape_default()))
 }
 
-/// JSON on one line that no terminal obeys, and that means the same: control characters below the space stand only between
-/// tokens, and the others only in texts, where JSON has another way to write them.
+/// Rewrites JSON as an equivalent single line that is safe to print to a terminal.
+///
+/// Control characters below U+0020 occur only between tokens and become spaces. Other unsafe
+/// characters occur only in strings and become `\u` escapes.
 pub(crate) fn json_line(json: &str) -> Cow<'_, str> {
     replaced(json, must_hide, |c, shown| {
         if c < ' ' {
@@ -53,19 +56,21 @@ fn replaced(
     Cow::Owned(shown)
 }
 
-/// Control characters, line separators, and the marks that reorder text on a terminal.
+/// Returns whether `c` is a control character, a line separator or a bidirectional formatting
+/// character.
 fn must_hide(c: char) -> bool {
     c.is_control() || matches!(c, '\u{2028}' | '\u{2029}' | '\u{202a}'..='\u{202e}' | '\u{2066}'..='\u{2069}')
 }
 
-/// At most `chars_max` characters of bytes that may be text, in quotes; other bytes as their size.
+/// Returns up to `chars_max` characters of `bytes`, quoted and escaped, or just the size if the
+/// bytes are not UTF-8.
 pub(crate) fn preview(bytes: &[u8], chars_max: usize) -> String {
     beginning(bytes, chars_max, |text| {
         format!("\"{}\"", escape(text).replace('"', "\\\""))
     })
 }
 
-/// As [`preview`], of JSON: it has its own quotes.
+/// Like [`preview`], but for JSON, which needs no additional quotes.
 pub(crate) fn preview_json(bytes: &[u8], chars_max: usize) -> String {
     beginning(bytes, chars_max, |text| json_line(text).into_owned())
 }
@@ -80,7 +85,7 @@ fn beginning(bytes: &[u8], chars_max: usize, show: impl Fn(&str) -> String) -> S
     }
 }
 
-/// A time span for people: `0 ms`, `0.4 ms`, `87 ms`, `3.2 s`, `4 min 05 s`, `3 h 20 min`.
+/// Formats a duration: `0 ms`, `0.4 ms`, `87 ms`, `3.2 s`, `4 min 05 s`, `3 h 20 min`.
 pub(crate) fn milliseconds(ms: f64) -> String {
     const SECOND: f64 = 1000.0;
     if !ms.is_finite() || ms < 0.0 {
@@ -96,7 +101,8 @@ pub(crate) fn milliseconds(ms: f64) -> String {
     if seconds < 60.0 {
         return format!("{seconds:.1} s");
     }
-    // Positive, finite and far below u64::MAX for any span that a node reports: the cast saturates otherwise.
+    // The value is positive and finite. The cast saturates, but real durations are far below
+    // `u64::MAX`.
     let whole = seconds as u64;
     if whole < 3600 {
         format!("{} min {:02} s", whole / 60, whole % 60)
@@ -105,7 +111,7 @@ pub(crate) fn milliseconds(ms: f64) -> String {
     }
 }
 
-/// A count with its digits in groups of three: `1 234 567`.
+/// Formats a count with digits in groups of three: `1 234 567`.
 pub(crate) fn count(number: u64) -> String {
     let digits = number.to_string();
     let mut grouped = String::with_capacity(digits.len() + digits.len() / 3);
@@ -118,7 +124,7 @@ pub(crate) fn count(number: u64) -> String {
     grouped
 }
 
-/// `1 key`, `2 keys`.
+/// Formats a count with a noun: `1 key`, `2 keys`.
 pub(crate) fn plural(number: u64, noun: &str) -> String {
     if number == 1 {
         format!("1 {noun}")
@@ -127,7 +133,7 @@ pub(crate) fn plural(number: u64, noun: &str) -> String {
     }
 }
 
-/// A table with a line below its head. `quantities` are the columns that are compared from the right.
+/// Creates a table with a header separator. The columns in `quantities` are right-aligned.
 pub(crate) fn table(header: &[&str], quantities: Range<usize>) -> Table {
     let mut table = Table::new();
     table
@@ -144,7 +150,7 @@ pub(crate) fn table(header: &[&str], quantities: Range<usize>) -> Table {
     table
 }
 
-/// Numbers as ranges: `3, 7, 12-15`.
+/// Formats sorted numbers as ranges: `3, 7, 12-15`.
 pub(crate) fn ranges(numbers: &[usize]) -> String {
     let mut shown = String::new();
     let mut index = 0;

@@ -1,18 +1,18 @@
-//! What may change in a configuration while a node runs with it.
+//! Validates configuration changes for reload on a running node.
 
 use super::types::ClusterConfig;
 use crate::model::ids::{NodeId, RegionId};
 
-/// Why a node does not go over to another configuration.
+/// Reason why a running node cannot apply a new configuration.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ChangeError {
-    /// It is of another cluster, or of the same with other partitions.
+    /// The cluster name or partition count differs.
     #[error(
         "{0} cannot change: the cluster's data directories, certificates and links depend on it; \
          revert the change"
     )]
     Fixed(&'static str),
-    /// What is read only when the process starts.
+    /// A setting that is read only at startup differs.
     #[error(
         "{0} of this node has changed, but is read only at startup: revert the change or restart \
          this node"
@@ -23,7 +23,7 @@ pub enum ChangeError {
          one at a time, or revert the change"
     )]
     Region(RegionId),
-    /// This node is gone from its region.
+    /// The local node is no longer listed in its region.
     #[error(
         "{node} is no longer listed in region {region} but is still running: remove it first \
          (`atoll node remove {node}`) and stop it"
@@ -37,8 +37,8 @@ pub enum ChangeError {
 }
 
 impl ClusterConfig {
-    /// Whether a node that runs with this configuration can go over to another one. `members` are the nodes that take part in
-    /// its region.
+    /// Checks whether a node running with this configuration can switch to `next`. `members` lists
+    /// the current members of its region.
     pub fn may_become(
         &self,
         next: &Self,

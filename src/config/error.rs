@@ -1,6 +1,6 @@
-//! Every reason to refuse a configuration, in words that a person can act on.
+//! Configuration errors, with actionable messages.
 //!
-//! A mistake in the file is shown as `regions.toml:LINE: FIELD: what is wrong and what would be right`.
+//! An error in the file is displayed as `regions.toml:LINE: FIELD: problem and suggested fix`.
 
 use std::io;
 use std::path::PathBuf;
@@ -10,7 +10,7 @@ use crate::model::agreement::factor::FactorError;
 use crate::model::ids::{NameError, NodeId, RegionId};
 use crate::model::limits;
 
-/// Why there is no usable configuration.
+/// Error from loading, validating or querying a configuration.
 #[derive(Debug, thiserror::Error)]
 pub enum ConfigError {
     #[error("cannot read the configuration {}: specify an existing file with --config", path.display())]
@@ -21,7 +21,7 @@ pub enum ConfigError {
     Invalid {
         file: String,
         line: usize,
-        /// The offending field with the tables that it is in, such as `replication.lanes`.
+        /// Full path of the offending field, such as `replication.lanes`.
         field: String,
         mistake: Mistake,
     },
@@ -67,7 +67,7 @@ pub enum ConfigError {
     },
 }
 
-/// Why a node cannot be made from another one.
+/// Reason why an additional node cannot be derived from a region's first node.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum Underived {
     #[error(transparent)]
@@ -89,16 +89,16 @@ pub enum Underived {
     },
 }
 
-/// What is wrong with one field of the file.
+/// Validation error for one field of the file.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum Mistake {
-    /// Not UTF-8, as some editors and shells write.
+    /// The file is not UTF-8. Some editors and shells default to other encodings.
     #[error("the file is not UTF-8, which TOML requires: save it as UTF-8")]
     NotUtf8,
     #[error("{message}, in `{shown}`: the file must be valid TOML")]
     Syntax { message: String, shown: String },
-    /// An unknown or missing field, or a value of another type, in the words of the TOML parser, which name the fields
-    /// or the type that would be right.
+    /// An unknown or missing field, or a value of the wrong type. The message usually comes from
+    /// the TOML parser and names the expected fields or type.
     #[error("{0}")]
     Shape(String),
     #[error(transparent)]
@@ -137,7 +137,8 @@ pub enum Mistake {
     Domain(String),
     #[error("{what} {value} is already used on line {first_line}: each must be unique in the cluster")]
     Duplicate {
-        /// `region`, `node`, `HTTP address (TCP)`, `QUIC address (UDP)`, `S3 address (TCP)` or `link`.
+        /// `region`, `node`, `HTTP address (TCP)`, `QUIC address (UDP)`, `S3 address (TCP)` or
+        /// `link`.
         what: &'static str,
         value: String,
         first_line: usize,

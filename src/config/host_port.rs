@@ -1,8 +1,9 @@
-//! An address as people write it: a host name or IP address, and a port.
+//! An unresolved address: a host name or IP address, and a port.
 //!
-//! Kept as text because Compose and DNS names are resolved anew by whoever dials or binds: the address behind a name
-//! may change while the process lives. Resolving is I/O and therefore not done here. The text is canonical (names in
-//! lower case, IPv6 without brackets), so equal addresses compare equal.
+//! The host is stored as text because DNS and Compose names can change their address while the
+//! process runs. Callers resolve the name on each dial or bind, and this module performs no I/O.
+//! The text is canonical (lowercase names, IPv6 without brackets), so equal addresses compare
+//! equal.
 
 use std::fmt;
 use std::net::{IpAddr, Ipv6Addr, SocketAddr};
@@ -10,10 +11,10 @@ use std::str::FromStr;
 
 use serde::{Serialize, Serializer};
 
-/// Length of a DNS name in bytes, by RFC 1035.
+/// Maximum length of a DNS name in bytes (RFC 1035).
 const HOST_BYTES_MAX: usize = 253;
 
-/// Length of one part of a DNS name in bytes, by RFC 1035.
+/// Maximum length of a DNS label in bytes (RFC 1035).
 const HOST_LABEL_BYTES_MAX: usize = 63;
 
 /// Host and port, such as `127.0.0.1:8101`, `[::1]:8101` or `atoll-us-east:8101`.
@@ -23,12 +24,13 @@ pub struct HostPort {
     port: u16,
 }
 
-/// Why an address was not accepted. The message says what would be.
+/// Error from parsing an address. The message describes the expected format.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum HostPortError {
     #[error("{0:?} has no port: write host:port, such as 127.0.0.1:8101")]
     NoPort(String),
-    /// A port that is no number from 1 to 65535. Port 0 would be another one at each start, so no peer could dial it.
+    /// The port is not a number from 1 to 65535. Port 0 would bind a different port on each start,
+    /// so peers could not dial it.
     #[error("{0:?} has no valid port: use a number from 1 to 65535 after the colon")]
     Port(String),
     #[error(
@@ -38,8 +40,8 @@ pub enum HostPortError {
 }
 
 impl HostPort {
-    /// The host name or IP address, IPv6 without brackets: with [`Self::port`] it makes the pair that
-    /// `tokio::net::lookup_host` and `bind` take.
+    /// Returns the host name or IP address, without brackets for IPv6. Pass it with [`Self::port`]
+    /// to `tokio::net::lookup_host` or `bind`.
     pub fn host(&self) -> &str {
         &self.host
     }
@@ -49,10 +51,10 @@ impl HostPort {
         self.port
     }
 
-    /// The same host with another port.
+    /// Returns the same host with a different port.
     ///
     /// # Panics
-    /// With port 0.
+    /// Panics if `port` is 0.
     pub fn with_port(&self, port: u16) -> Self {
         assert!(port != 0, "port 0 cannot be dialed");
         Self {
@@ -61,29 +63,29 @@ impl HostPort {
         }
     }
 
-    /// The IP address, if the host is written as one.
+    /// Returns the IP address if the host is an IP literal.
     pub fn ip(&self) -> Option<IpAddr> {
         self.host.parse().ok()
     }
 
-    /// The socket address, if the host is an IP address and nothing has to be resolved.
+    /// Returns the socket address if the host is an IP literal.
     pub fn as_socket_addr(&self) -> Option<SocketAddr> {
         self.ip().map(|ip| SocketAddr::new(ip, self.port))
     }
 
-    /// Whether this is `0.0.0.0` or `::`, on which one can listen but which nobody can dial.
+    /// Returns whether the host is `0.0.0.0` or `::`, which can be bound but not dialed.
     pub fn is_unspecified(&self) -> bool {
         self.ip().is_some_and(|ip| ip.is_unspecified())
     }
 
-    /// Whether this leads nowhere but to the machine that dials it.
+    /// Returns whether the host is `localhost` or a loopback address.
     pub fn is_loopback(&self) -> bool {
         let is_loopback = |ip: IpAddr| ip.to_canonical().is_loopback();
         self.host == "localhost" || self.ip().is_some_and(is_loopback)
     }
 
-    /// Whether two listeners of one protocol on one machine would get in each other's way: the same port, on the same
-    /// host or where one of them takes all addresses. Names are compared as text.
+    /// Returns whether two listeners for the same protocol would conflict on one machine: the ports
+    /// are equal, and the hosts are equal or one is a wildcard. Host names are compared as text.
     pub fn overlaps(&self, other: &Self) -> bool {
         self.port == other.port
             && (self.host == other.host || self.is_unspecified() || other.is_unspecified())
@@ -110,7 +112,7 @@ impl FromStr for HostPort {
         if port.is_empty() {
             return Err(HostPortError::NoPort(text.to_owned()));
         }
-        // `u16::from_str` would take a leading `+`.
+        // `u16::from_str` would accept a leading `+`.
         let digits_only = port.bytes().all(|b| b.is_ascii_digit());
         match port.parse() {
             Ok(port) if port != 0 && digits_only => Ok(Self { host, port }),
@@ -135,7 +137,7 @@ impl Serialize for HostPort {
     }
 }
 
-/// The host in the one form that compares, or `None` if it is not valid.
+/// Returns the canonical form of a host, or `None` if it is invalid.
 fn canonical_host(host: &str) -> Option<String> {
     if let Some(inner) = host.strip_prefix('[') {
         let address: Ipv6Addr = inner.strip_suffix(']')?.parse().ok()?;
@@ -146,10 +148,12 @@ fn canonical_host(host: &str) -> Option<String> {
         (1..=HOST_LABEL_BYTES_MAX).contains(&label.len())
             && !label.starts_with('-')
             && !label.ends_with('-')
-            // DNS host names have no '_', but Compose makes such names from folders.
+            // DNS host names cannot contain '_', but Compose derives such names from directory
+            // names.
             && label.bytes().all(|b| b.is_ascii_lowercase() || b.is_ascii_digit() || b == b'-' || b == b'_')
     };
-    // A name whose last part is a number is meant as an IPv4 address (WHATWG URL); a mistyped one must not go to DNS.
+    // A name whose last label is numeric is treated as an IPv4 address (WHATWG URL), so that a
+    // mistyped address is not sent to DNS.
     let meant_as_ipv4 = name
         .rsplit('.')
         .next()

@@ -1,7 +1,8 @@
-//! `[[link]]`: what the path from one region to another is like. Only `atoll wan` and `atoll dev --wan` act on it.
+//! `[[link]]`: simulated network conditions between regions, used only by `atoll wan` and
+//! `atoll dev --wan`.
 //!
-//! No part of what the cluster is: a node ignores it, so files that differ here are of the same cluster. The types are also the
-//! JSON of the relay's control.
+//! Nodes ignore these settings, so files that differ only here describe the same cluster. The types
+//! also define the JSON format of the relay's control API.
 
 use std::fmt;
 use std::time::Duration;
@@ -13,42 +14,46 @@ use crate::model::ids::RegionId;
 /// One of the two directions between two regions.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Direction {
-    /// Whose packets pass.
+    /// Sending region.
     pub from: RegionId,
-    /// Who gets them.
+    /// Receiving region.
     pub to: RegionId,
 }
 
-/// A number from 0 to `MAX` with at most three decimals. Kept in thousandths, so that equal ones compare equal.
+/// A number from 0 to `MAX` with at most three decimal places. Stored in thousandths so that
+/// comparisons are exact.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(into = "f64", try_from = "f64")]
 pub struct Quantity<const MAX: u32>(u64);
 
-/// Ten seconds are twice the transport's idle timeout; nothing connects over more.
+/// A delay of up to ten seconds. That is twice the transport's idle timeout, so no connection could
+/// survive a longer delay.
 pub type Milliseconds = Quantity<10_000>;
-/// A share of packets.
+/// A percentage of packets.
 pub type Percent = Quantity<100>;
-/// In Mbit/s; 0 is no limit. 100 Gbit/s are more than the relay can pass.
+/// Bandwidth in Mbit/s, where 0 means unlimited. The maximum of 100 Gbit/s exceeds the relay's
+/// capacity.
 pub type Bandwidth = Quantity<100_000>;
 
-/// What the path in one direction is like. The default is a path without properties: all passes at once.
+/// Network conditions in one direction. The default forwards every packet immediately.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct LinkShape {
-    /// Added to the round trip. Each direction delays by half of its own value.
+    /// Added round-trip time. Each direction delays packets by half of its value.
     pub round_trip_ms: Milliseconds,
-    /// A packet is delayed by up to this much more, all values equally likely. Packets keep their order, as they do on one path.
+    /// Maximum additional delay per packet, uniformly distributed. Jitter preserves packet order,
+    /// as on a single network path.
     pub jitter_ms: Milliseconds,
-    /// Packets lost in this direction, each by its own chance.
+    /// Independent loss probability of each packet.
     pub loss_percent: Percent,
-    /// Packets that are overtaken by those behind them.
+    /// Percentage of packets that are delayed so that later packets overtake them.
     pub reorder_percent: Percent,
-    /// Beyond it packets wait, or are dropped.
+    /// Bandwidth limit. Excess packets are queued or dropped.
     pub bandwidth_mbit: Bandwidth,
-    /// Nothing passes.
+    /// Whether the link is partitioned and drops all packets.
     pub cut: bool,
 }
 
-/// A change of some properties of [`LinkShape`]; those that are not named stay.
+/// Partial update of a [`LinkShape`]. Fields that are `None` are left unchanged.
 #[derive(Debug, Clone, Copy, Default, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct LinkChange {
@@ -60,7 +65,7 @@ pub(crate) struct LinkChange {
     pub(crate) cut: Option<bool>,
 }
 
-/// A number that a property of a link cannot have.
+/// Error for a link setting that is out of range or too precise.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{given} is out of range: use 0 to {maximum}, with at most three decimals (default 0)")]
 pub struct QuantityError {
@@ -75,7 +80,7 @@ impl fmt::Display for Direction {
 }
 
 impl Direction {
-    /// The way back.
+    /// Returns the opposite direction.
     pub fn reversed(self) -> Self {
         Self {
             from: self.to,
@@ -85,14 +90,14 @@ impl Direction {
 }
 
 impl LinkShape {
-    /// How long a packet is on its way, jitter and bandwidth aside.
+    /// Returns the one-way delay, excluding jitter and transmission time.
     pub fn one_way(&self) -> Duration {
         self.round_trip_ms.duration() / 2
     }
 }
 
 impl LinkChange {
-    /// The shape with this change made.
+    /// Returns `shape` with this update applied.
     pub(crate) fn applied_to(&self, shape: LinkShape) -> LinkShape {
         LinkShape {
             round_trip_ms: self.round_trip_ms.unwrap_or(shape.round_trip_ms),
@@ -108,10 +113,11 @@ impl LinkChange {
 impl<const MAX: u32> TryFrom<f64> for Quantity<MAX> {
     type Error = QuantityError;
 
-    /// Refuses what is finer than a thousandth: it would be another number, and one that is not 0 might become 0.
+    /// Rejects values with more than three decimal places, because rounding would change them and
+    /// could turn a nonzero value into 0.
     fn try_from(given: f64) -> Result<Self, QuantityError> {
         let scaled = given * 1000.0;
-        // A decimal fraction has no exact binary form, so a whole number of thousandths is one within rounding.
+        // Decimal fractions are inexact in binary, so allow for rounding error.
         let is_whole = (scaled - scaled.round()).abs() < 1e-6;
         if (0.0..=f64::from(MAX)).contains(&given) && is_whole {
             return Ok(Self(scaled.round() as u64));
@@ -136,23 +142,24 @@ impl<const MAX: u32> fmt::Display for Quantity<MAX> {
 }
 
 impl Milliseconds {
-    /// The time that it stands for.
+    /// Converts the value to a `Duration`.
     pub fn duration(self) -> Duration {
         Duration::from_micros(self.0)
     }
 }
 
 impl Percent {
-    /// Whether a number that is drawn evenly from all of `u64` falls into this share.
+    /// Returns whether a uniformly distributed `u64` sample falls within this percentage.
     pub fn holds(self, drawn: u64) -> bool {
-        // The high bits of the product are the number scaled down to 0..100 000. `<`: 0 % never, 100 % always.
+        // The high bits of the product are the number scaled down to 0..100 000. `<`: 0 % never,
+        // 100 % always.
         let scaled = (u128::from(drawn) * 100_000) >> 64;
         scaled < u128::from(self.0)
     }
 }
 
 impl Bandwidth {
-    /// How long it takes to put so many bytes onto the wire; nothing where there is no limit.
+    /// Returns the time needed to transmit `size_bytes`, or zero if the bandwidth is unlimited.
     pub fn transmission_time(self, size_bytes: usize) -> Duration {
         match (size_bytes as u64).saturating_mul(8_000_000).checked_div(self.0) {
             Some(nanos) => Duration::from_nanos(nanos),
@@ -160,7 +167,7 @@ impl Bandwidth {
         }
     }
 
-    /// How many bytes go onto the wire in that time; `None` where there is no limit.
+    /// Returns the number of bytes transmitted in `time`, or `None` if the bandwidth is unlimited.
     pub fn bytes_in(self, time: Duration) -> Option<u64> {
         let bits = u128::from(self.0) * 1000 * time.as_nanos() / 1_000_000_000;
         (self.0 > 0).then(|| u64::try_from(bits / 8).unwrap_or(u64::MAX))

@@ -1,4 +1,4 @@
-//! `[[link]]` entries: what they mean, and each mistake with its line and field.
+//! Tests of `[[link]]` parsing, including the line and field reported for each error.
 
 use std::time::Duration;
 
@@ -7,7 +7,7 @@ use super::parse_test::MINIMAL;
 use super::refusal_test::{SECOND, refused};
 use super::*;
 
-/// Two regions, and these lines from line 14 on.
+/// Returns a two-region configuration with `lines` appended, starting at line 14.
 fn with(lines: &str) -> String {
     format!("{MINIMAL}{SECOND}{lines}")
 }

@@ -1,17 +1,19 @@
-//! The cluster's configuration: `regions.toml`, parsed once into valid types.
+//! Cluster configuration: `regions.toml`, parsed once into validated types.
 //!
-//! Pure apart from one function, [`ClusterConfig::load`], that reads the file. Owns the meaning, range and default of
-//! each option. A [`ClusterConfig`] exists only if it passed every check, so nothing inside re-validates; what cannot
-//! be accepted is refused with the file, the line, the field and what would be right. It must not resolve names, open
-//! sockets or look at the environment.
+//! This module defines the meaning, range and default of each option. A [`ClusterConfig`] has
+//! passed every check, so other modules do not validate it again. Errors report the file, line,
+//! field and a suggested fix.
 //!
-//! - [`types`]: what the rest of Atoll works with, and the look-ups.
-//! - [`options`]: the optional tables with their defaults.
-//! - [`host_port`]: an address as text, resolved by whoever dials or binds.
-//! - [`link`]: what the paths between regions are like, for `atoll wan`.
-//! - `nodes`: more nodes than the file names, for `atoll dev --nodes`.
-//! - [`error`]: every refusal.
-//! - `raw`, `source`, `parse` and `parse_links`: from text to the types.
+//! Only [`ClusterConfig::load`] performs I/O. The module must not resolve names, open sockets or
+//! read the environment.
+//!
+//! - [`types`]: the validated configuration and its lookup methods.
+//! - [`options`]: the optional tables and their defaults.
+//! - [`host_port`]: unresolved addresses.
+//! - [`link`]: simulated network conditions for `atoll wan`.
+//! - `nodes`: additional nodes for `atoll dev --nodes`.
+//! - [`error`]: error types.
+//! - `raw`, `source`, `parse` and `parse_links`: the parser.
 
 pub mod changes;
 pub mod error;

@@ -1,7 +1,8 @@
-//! More nodes than the file names, for `atoll dev --nodes`: each region is filled up from its first node.
+//! Derives additional nodes from each region's first node, for `atoll dev --nodes`.
 //!
-//! The n-th node of a region has the name of the first with a number that is n - 1 greater (`us-east-1`, `us-east-2`;
-//! `us-east`, `us-east-2`) and its addresses with ports that are 100 greater for each node. What the file names stays.
+//! The nth node adds n - 1 to the numeric suffix of the first node's name, so both `us-east-1` and
+//! `us-east` are followed by `us-east-2`. Ports increase by 100 per node. Nodes in the file are
+//! unchanged.
 
 use super::error::{ConfigError, Underived};
 use super::host_port::HostPort;
@@ -9,11 +10,12 @@ use super::types::{ClusterConfig, NodeConfig};
 use crate::model::agreement::factor::ReplicationFactor;
 use crate::model::ids::NodeId;
 
-/// Between the ports of a node and of the next one of its region: room for a hundred regions with ports in a row.
+/// Port offset between consecutive nodes of a region. Leaves room for 100 regions with consecutive
+/// ports.
 const PORT_STEP: u16 = 100;
 
 impl ClusterConfig {
-    /// The same cluster with so many nodes in each region.
+    /// Returns this configuration expanded to `count` nodes per region.
     pub fn with_nodes(&self, count: usize) -> Result<Self, ConfigError> {
         let mut filled = self.clone();
         for index in 0..filled.regions.len() {
@@ -41,7 +43,7 @@ impl ClusterConfig {
                     })?;
                 filled.regions[index].nodes.push(node);
             }
-            // As many copies that vote as there are nodes, where a factor can be as large.
+            // Make every node a voter if the node count is a valid replication factor.
             filled.regions[index].replication_factor =
                 ReplicationFactor::of_region(i64::try_from(count).ok(), count)
                     .or_else(|_| ReplicationFactor::of_region(None, count))
@@ -50,7 +52,7 @@ impl ClusterConfig {
         Ok(filled)
     }
 
-    /// The node of that number, counted from 1, in the region of this first one.
+    /// Derives the node with the one-based position `number` from the first node of its region.
     fn derived(&self, first: &NodeConfig, number: usize) -> Result<NodeConfig, Underived> {
         let id = derived_name(first.id, number)?;
         let derive = |field, address: &Option<HostPort>| {
@@ -160,7 +162,7 @@ mod tests {
             assert_eq!(config.regions[0].replication_factor().get(), count);
             config.validate_one_machine().unwrap();
         }
-        // Those beyond the factor have copies that do not vote.
+        // Nodes beyond the replication factor hold non-voting replicas.
         for count in [4, 6, 8, 9] {
             let config = shipped().with_nodes(count).unwrap();
             assert_eq!(config.regions[0].replication_factor().get(), 3);

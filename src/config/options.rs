@@ -1,7 +1,7 @@
-//! The optional tables of `regions.toml`: what each option means, its name, range and default.
+//! The optional tables of `regions.toml`, with the meaning, range and default of each option.
 //!
-//! Options of one cluster should be equal in all regions, but nothing here decides how a conflict is resolved, so
-//! regions that differ still converge (design rule 8).
+//! All regions of a cluster should use the same options. However, no option affects conflict
+//! resolution, so regions with different options still converge (design rule 8).
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -22,26 +22,31 @@ const GIB: u64 = 1024 * MIB;
 const TIB: u64 = 1024 * GIB;
 pub(super) const DAY_MS: u64 = 24 * 60 * 60 * 1000;
 
-/// `[replication]`: how changes travel to the other regions.
+/// `[replication]`: log shipping between regions.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ReplicationOptions {
-    /// `batch_delay_ms`, default 10, 0 to 1000: how long a change waits for others while the link is busy. An idle
-    /// link sends at once. More than a second would be lag that nobody asked for.
+    /// `batch_delay_ms`, default 10, 0 to 1000: maximum time that a change waits to be batched
+    /// while the link is busy. An idle link sends immediately. More than a second would add
+    /// needless lag.
     pub batch_delay: Duration,
-    /// `batch_changes`, default 100, 1 to 10 000: a batch of that many changes goes out without waiting. 10 000 are a
-    /// sixth of what a peer may leave unacknowledged, so several batches can still be on their way.
+    /// `batch_changes`, default 100, 1 to 10,000: number of changes at which a batch is sent
+    /// without further delay. The maximum is a sixth of a peer's limit on unacknowledged changes,
+    /// so several batches can still be in flight.
     pub batch_changes: usize,
-    /// `lanes`, default 4, 1 to 16: QUIC streams to each peer; partitions are spread over them, so that a lost packet
-    /// or an entry that cannot be applied stops only its lane. More than 16 only splits batches.
+    /// `lanes`, default 4, 1 to 16: number of QUIC streams to each peer. Partitions are spread
+    /// across lanes, so a lost packet or an entry that cannot be applied blocks only one lane. More
+    /// than 16 would only fragment batches.
     pub lanes: u8,
-    /// `heartbeat_interval_ms`, default 300, 10 to 10 000: how often an idle link tells its vectors. It bounds how old
-    /// lag, staleness and failure detection can be.
+    /// `heartbeat_interval_ms`, default 300, 10 to 10,000: interval at which an idle link sends its
+    /// version vectors. Bounds how outdated lag, staleness and failure detection can be.
     pub heartbeat_interval: Duration,
-    /// `compression_level`, default 1, 1 to 19: zstd level of batches. Level 1 is faster than the network nearly
-    /// everywhere; higher ones pay off on thin links. Above 19 zstd needs memory out of proportion.
+    /// `compression_level`, default 1, 1 to 19: zstd level for batches. Level 1 is faster than
+    /// almost any network, and higher levels pay off on low-bandwidth links. Levels above 19 need
+    /// disproportionate memory.
     pub compression_level: i32,
-    /// `log_retention_bytes`, default 8 GiB, 64 MiB to 16 TiB, per node: log kept for peers that have not taken it.
-    /// Over it the oldest entries go instead of filling the disk, and every peer that lacks them shows as `resync`.
+    /// `log_retention_bytes`, default 8 GiB, 64 MiB to 16 TiB: maximum log size that each node
+    /// retains for lagging peers. Beyond this limit the oldest entries are truncated to protect the
+    /// disk, and peers that still need them are shown as `resync`.
     pub log_retention_bytes: u64,
 }
 
@@ -53,7 +58,8 @@ impl ReplicationOptions {
             lanes: table.number("lanes", 1..=16, 4)?,
             heartbeat_interval: table.milliseconds("heartbeat_interval_ms", 10..=10_000, 300)?,
             compression_level: table.number("compression_level", 1..=19, 1)?,
-            // Less than 64 MiB would not hold what may be on its way to one peer (UNACKED_BYTES_MAX).
+            // Less than 64 MiB would not hold the data that can be in flight to one peer
+            // (`UNACKED_BYTES_MAX`).
             log_retention_bytes: table.number("log_retention_bytes", 64 * MIB..=16 * TIB, 8 * GIB)?,
         })
     }
@@ -65,11 +71,12 @@ impl Default for ReplicationOptions {
     }
 }
 
-/// `[clock]`: how clocks are held against each other.
+/// `[clock]`: tolerance for clock skew.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ClockOptions {
-    /// `max_clock_drift_ms`, default 500, 1 to 60 000: by how much nodes may disagree on what has expired. One whose clock is
-    /// more than half of it from the middle of all goes by the middle. NTP keeps clocks within a few milliseconds.
+    /// `max_clock_drift_ms`, default 500, 1 to 60,000: maximum disagreement between nodes about
+    /// when data expires. A node whose clock differs from the cluster median by more than half this
+    /// value uses the median. NTP keeps clocks within a few milliseconds.
     pub max_clock_drift: Duration,
 }
 
@@ -81,19 +88,20 @@ impl ClockOptions {
     }
 }
 
-/// `[storage]`: disk and memory of each node.
+/// `[storage]`: per-node disk and memory settings.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct StorageOptions {
-    /// `disk_reserve_bytes`, default 256 MiB, 1 MiB to 1 PiB: with less free space than this, writes get 503 while
-    /// reads go on. It is the room that compaction needs to make space again.
+    /// `disk_reserve_bytes`, default 256 MiB, 1 MiB to 1 PiB: minimum free disk space. Below it,
+    /// writes fail with 503 while reads continue. Compaction needs this headroom to reclaim space.
     pub disk_reserve_bytes: u64,
     /// `block_cache_bytes`, default 64 MiB, 1 MiB to 1 TiB: memory for blocks read from disk.
     pub block_cache_bytes: u64,
-    /// `memtable_bytes`, default 64 MiB, 1 MiB to 16 GiB: memory for writes that are not yet in sorted files, all
-    /// column families together. It also bounds how much log a restart replays.
+    /// `memtable_bytes`, default 64 MiB, 1 MiB to 16 GiB: memory for writes that are not yet in
+    /// sorted files, all column families together. It also bounds how much log a restart replays.
     pub memtable_bytes: u64,
-    /// `scrub_interval_ms`, default 3 600 000 (an hour), 1000 to 2 592 000 000 (30 days): in which a node reads all its rows once, to find
-    /// those that have changed without being written. Where they do not fit into memory, each round reads the disk.
+    /// `scrub_interval_ms`, default 3,600,000 (one hour), 1000 to 2,592,000,000 (30 days): period
+    /// in which a node reads all its rows once to detect silent corruption. If the rows do not fit
+    /// in memory, each pass reads from disk.
     pub scrub_interval: Duration,
 }
 
@@ -114,33 +122,39 @@ impl Default for StorageOptions {
     }
 }
 
-/// `[http]`: how clients are served.
+/// `[http]`: client request and connection settings.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct HttpOptions {
-    /// `request_timeout_ms`, default 5000, 1 to 600 000: the deadline of a request that sends no `Atoll-Timeout-Ms`.
+    /// `request_timeout_ms`, default 5000, 1 to 600 000: the deadline of a request that sends no
+    /// `Atoll-Timeout-Ms`.
     pub request_timeout: Duration,
-    /// `drain_ms`, default 2000, 0 to 600 000: how long a node that is told to stop by SIGTERM goes on serving while its
-    /// probes answer 503. The default is enough for a balancer that looks each half second and believes the third answer;
-    /// one that looks more seldom needs more.
+    /// `drain_ms`, default 2000, 0 to 600,000: time that a node keeps serving after SIGTERM while
+    /// its probes return 503. The default suits a load balancer that probes every 500 ms and reacts
+    /// after three failures. Increase it for slower health checks.
     pub drain: Duration,
-    /// `shutdown_grace_ms`, default 6000, 0 to 600 000: how long a stopping node waits for requests in progress, after
-    /// `drain_ms`. Longer than `request_timeout_ms`, so that all are finished; both together leave time to close the store
-    /// within the 10 s that Docker gives before it kills. 0 does not wait.
+    /// `shutdown_grace_ms`, default 6000, 0 to 600,000: time that a stopping node waits for
+    /// in-flight requests after `drain_ms`. 0 does not wait.
+    ///
+    /// The default exceeds `request_timeout_ms` so that all requests finish. Together with
+    /// `drain_ms`, it leaves time to close the store within Docker's 10 s stop timeout.
     pub shutdown_grace: Duration,
-    /// `max_staleness_ms`, default 0, 0 to 86 400 000: how old what a read at `eventual` or `local_quorum` shows may be
-    /// where the request sends no `Atoll-Max-Staleness-Ms`; `staleness_percent` of that while the region is degraded. 0
-    /// is any age: reads are answered, however long the other regions were silent.
+    /// `max_staleness_ms`, default 0, 0 to 86,400,000: staleness bound for `eventual` and
+    /// `local_quorum` reads without an `Atoll-Max-Staleness-Ms` header. Scaled by
+    /// `staleness_percent` while the region is degraded. 0 means unbounded: reads are served no
+    /// matter how long other regions have been unreachable.
     pub max_staleness: Duration,
-    /// `max_connections`, default 8192, 16 to 1 000 000: connections of clients to one node; fewer where the system lets the
-    /// process open fewer files ([`limits::NODE_FILES`]). Each has one request at a time, so more than
-    /// [`limits::ADMITTED_REQUESTS_MAX`] could only be idle.
+    /// `max_connections`, default 8192, 16 to 1,000,000: maximum client connections per node,
+    /// reduced if the open file limit is too low ([`limits::NODE_FILES`]). Each connection carries
+    /// one request at a time, so connections beyond [`limits::ADMITTED_REQUESTS_MAX`] could only be
+    /// idle.
     pub max_connections: usize,
-    /// `max_connections_per_address`, default 6144, 1 to 1 000 000: how many of them one address may have (of IPv6, one network of
-    /// 64 bits). The default is high because a load balancer that is not in `[proxy] trusted`
-    /// counts as one address.
+    /// `max_connections_per_address`, default 6144, 1 to 1,000,000: maximum connections per client
+    /// address (per /64 network for IPv6). The default is high because a load balancer that is not
+    /// in `[proxy] trusted` counts as one address.
     pub max_connections_per_address: usize,
-    /// `idle_timeout_ms`, default 75 000, 1000 to 3 600 000: how long a connection may stand without a request. Longer than
-    /// balancers keep theirs (60 s is common), so that they close it and not the node, which may be about to get a request.
+    /// `idle_timeout_ms`, default 75,000, 1000 to 3,600,000: time after which an idle connection is
+    /// closed. The default exceeds the common load balancer timeout of 60 s, so that the node does
+    /// not close a connection that the load balancer is about to reuse.
     pub idle_timeout: Duration,
 }
 
@@ -152,7 +166,7 @@ impl HttpOptions {
             drain: table.milliseconds("drain_ms", 0..=600_000, 2000)?,
             shutdown_grace: table.milliseconds("shutdown_grace_ms", 0..=600_000, 6000)?,
             max_staleness: table.milliseconds("max_staleness_ms", 0..=limits::STALENESS_MS_MAX, 0)?,
-            // A handful is needed by probes, metrics and the command line alone.
+            // Probes, metrics and the CLI alone need several connections.
             max_connections: table.number("max_connections", 16..=1_000_000, connections)?,
             max_connections_per_address: {
                 let most = connections / 4 * 3;
@@ -169,12 +183,14 @@ impl Default for HttpOptions {
     }
 }
 
-/// `[https]`: clients get HTTPS at the port of [`HttpOptions`], and nothing else. Files are in the folder of the node's certificates,
-/// unless their path is absolute: so all nodes can read the same configuration, and each has files of its own.
+/// `[https]`: serves HTTPS instead of plain HTTP on the client port (see [`HttpOptions`]). Relative
+/// paths are resolved against the node's certificate directory, so nodes can share a configuration
+/// and still use separate files.
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct HttpsOptions {
-    /// `certificate`, default `https.pem`: what clients see, with the intermediate ones behind it.
+    /// `certificate`, default `https.pem`: the server certificate, followed by any intermediate
+    /// certificates.
     pub certificate: PathBuf,
     /// `key`, default `https.key`.
     pub key: PathBuf,
@@ -198,26 +214,33 @@ pub struct ProxyOptions {
     pub trusted: Vec<IpNetwork>,
 }
 
-/// `[auth]`: who may use the nodes.
+/// `[auth]`: client authentication.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct AuthOptions {
-    /// `anonymous`: `admin`, `writer`, `reader` or `none`: what may be done without a key. Not given: nothing where a node has an
-    /// `auth.key`, and everything where it has none and only its own machine reaches it. Others do not start.
+    /// `anonymous`: role of requests without an access key, one of `admin`, `writer`, `reader` or
+    /// `none`.
+    ///
+    /// If unset, a node with an `auth.key` denies anonymous access. A node without one allows
+    /// everything if it is reachable only from its own machine, and otherwise fails to start.
     pub anonymous: Option<Option<Role>>,
-    /// `anonymous_rate` and `anonymous_burst`, default 0, 0 to 1 000 000: how many requests a region takes without a key, from all together, in each
-    /// second and at once. A rate of 0 is no limit, a burst of 0 as many as in a second.
+    /// `anonymous_rate` and `anonymous_burst`, default 0, 0 to 1,000,000: requests per second and
+    /// burst size for all anonymous clients of a region combined. A rate of 0 means unlimited, and
+    /// a burst of 0 means the same as the rate.
     pub anonymous_limit: Option<RateLimit>,
-    /// `max_iam_age_ms`, default 86 400 000 (a day), 0 to 2 592 000 000 (30 days): for so long a region that hears no other one goes by the
-    /// keys that it knows. After that it refuses them, since they may have been revoked. 0 is for ever.
+    /// `max_iam_age_ms`, default 86,400,000 (one day), 0 to 2,592,000,000 (30 days): time that an
+    /// isolated region keeps accepting its known access keys. After that it rejects them, because
+    /// they may have been revoked. 0 means no limit.
     pub max_iam_age: Duration,
 }
 
-/// `[audit]`: what each node logs of who has asked for what.
+/// `[audit]`: per-node audit log settings.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct AuditOptions {
-    /// `data`, default false: requests for data are logged, too, and not only what admins do. Each takes some 400 bytes.
+    /// `data`, default false: whether to log data requests in addition to admin operations. Each
+    /// entry takes about 400 bytes.
     pub data: bool,
-    /// `keep_days`, default 365, 1 to 3650: no line is deleted earlier. A year is what most rules ask for.
+    /// `keep_days`, default 365, 1 to 3650: minimum retention of audit entries. Most compliance
+    /// rules require one year.
     pub keep: Duration,
 }
 
@@ -232,19 +255,24 @@ impl Default for AuditOptions {
     }
 }
 
-/// `[objects]`: how buckets are served, and how long the bytes of objects stay.
+/// `[objects]`: bucket settings and retention of object data.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ObjectsOptions {
-    /// `domain`, default none: buckets are also host names under this one, such as `photos.s3.example.org`. Paths always work.
+    /// `domain`, unset by default: base domain for virtual-hosted-style requests, such as
+    /// `photos.s3.example.org`. Path-style requests always work.
     pub domain: Option<String>,
-    /// `global_names`, default false: the name of a bucket is given once in the whole cluster, as with Amazon, and not once in each tenant. So
-    /// tenants can use buckets of each other, where these let them.
+    /// `global_names`, default false: whether bucket names are unique across the cluster, as in
+    /// Amazon S3, instead of per tenant. This lets tenants access each other's buckets where
+    /// permitted.
     pub global_names: bool,
-    /// `acls`, default false: buckets whose creator says nothing of their ownership take access control lists. S3 has switched that off in 2023.
+    /// `acls`, default false: whether ACLs are enabled on buckets created without an object
+    /// ownership setting. Amazon S3 has disabled them by default since 2023.
     pub acls: bool,
-    /// `garbage_grace_ms`, default 86 400 000 (a day), 600 000 (ten minutes) to 2 592 000 000 (30 days): for so long chunks stay that nobody
-    /// refers to any more. Other regions and nodes may have the record and not the bytes yet; and an upload, in a region of several nodes, may
-    /// take half of it. Disks get room so much later.
+    /// `garbage_grace_ms`, default 86,400,000 (one day), 600,000 (ten minutes) to 2,592,000,000 (30
+    /// days): time that unreferenced chunks are kept before their disk space is reclaimed.
+    ///
+    /// The delay protects other regions and nodes that have an object's record but not yet its
+    /// data. In a multi-node region, an upload may take at most half of this time.
     pub garbage_grace: Duration,
 }
 
@@ -259,7 +287,8 @@ impl Default for ObjectsOptions {
     }
 }
 
-/// `[health]`: what the thresholds mean, their defaults and the reasons for their ranges stand at [`HealthThresholds`].
+/// Reads the `[health]` table. [`HealthThresholds`] documents each threshold, its default and its
+/// range.
 pub(super) fn read_health(table: &mut Table<'_>) -> Result<HealthThresholds, ConfigError> {
     let HealthThresholds {
         peer_phi,
@@ -297,7 +326,7 @@ pub(super) fn read_health(table: &mut Table<'_>) -> Result<HealthThresholds, Con
     })
 }
 
-/// The options of a file that names none.
+/// Returns the options for an empty table.
 fn defaults<T>(read: fn(&mut Table<'_>) -> Result<T, ConfigError>) -> T {
     let source = Source {
         file_name: "",

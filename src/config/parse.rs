@@ -1,7 +1,7 @@
-//! From the text of `regions.toml` to a [`ClusterConfig`], or the first mistake with its line.
+//! Parses `regions.toml` into a [`ClusterConfig`], reporting the first error with its line number.
 //!
-//! The only function of `config` that does I/O is [`ClusterConfig::load`]: it reads the file and hands the
-//! text on.
+//! [`ClusterConfig::load`], which reads the file, is the only function in `config` that performs
+//! I/O.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -27,7 +27,7 @@ use crate::model::ids::PartitionCount;
 use crate::model::limits;
 use crate::model::rate_limit::RateLimit;
 
-/// Partitions where the file names no count: 64 keep three nodes of a region busy on many cores each.
+/// Default partition count. 64 partitions can keep a region of three many-core nodes busy.
 const PARTITIONS_DEFAULT: u32 = 64;
 
 impl ClusterConfig {
@@ -39,7 +39,8 @@ impl ClusterConfig {
         };
         let mut bytes = Vec::new();
         let file = fs::File::open(path).map_err(cannot_read)?;
-        // One byte more than allowed tells "exactly full" from "too large" without reading a device for ever.
+        // Read one byte past the limit to detect an oversized file without reading a device
+        // endlessly.
         file.take(limits::CONFIG_BYTES_MAX + 1)
             .read_to_end(&mut bytes)
             .map_err(cannot_read)?;
@@ -58,7 +59,7 @@ impl ClusterConfig {
         Self::parse(&file_name, text)
     }
 
-    /// Parses the text of a file; `file_name` only serves the messages.
+    /// Parses the contents of a configuration file. `file_name` is used only in error messages.
     pub fn parse(file_name: &str, text: &str) -> Result<Self, ConfigError> {
         let source = Source { file_name, text };
         let toml = toml::Deserializer::parse(text).map_err(|error| source.refuse_syntax(&error))?;
@@ -67,15 +68,15 @@ impl ClusterConfig {
     }
 }
 
-/// Where each unique thing was seen first, by line.
+/// Line number of the first use of each value that must be unique.
 #[derive(Default)]
 struct Seen {
     regions: BTreeMap<String, usize>,
     nodes: BTreeMap<String, usize>,
-    /// HTTP and S3.
+    /// HTTP and S3 addresses.
     tcp: BTreeMap<String, usize>,
     quic: BTreeMap<String, usize>,
-    /// Of one region: others may use the same private addresses.
+    /// Reset for each region, because regions may reuse private addresses.
     quic_inside: BTreeMap<String, usize>,
 }
 
@@ -147,7 +148,7 @@ impl Source<'_> {
 
     fn objects(&self, raw: &RawObjects) -> Result<ObjectsOptions, ConfigError> {
         let domain = raw.domain.as_ref().map(|raw| {
-            // What can be the host of an address, and is no IP address.
+            // Accept any valid host that is not an IP address.
             let address = format!("{}:1", raw.get_ref()).parse::<HostPort>();
             let domain = address.ok().filter(|address| address.ip().is_none());
             let domain = domain.map(|address| address.host().to_owned());
@@ -180,7 +181,8 @@ impl Source<'_> {
 
     fn regions(&self, raw: &[Spanned<RawRegion>]) -> Result<Vec<RegionConfig>, ConfigError> {
         if raw.is_empty() {
-            // There is no place to point at; the end of the file is where the regions would go.
+            // There is no span to report, so point at the end of the file, where the regions would
+            // go.
             return Err(self.refuse("region", self.text.len()..self.text.len(), Mistake::NoRegions));
         }
         if let Some(first_too_many) = raw.get(limits::REGIONS_MAX) {
@@ -229,7 +231,7 @@ impl Source<'_> {
         raw: Option<&Spanned<i64>>,
         nodes: usize,
     ) -> Result<ReplicationFactor, ConfigError> {
-        // Without the option there is nothing to refuse, and so no place to point at.
+        // An absent option cannot be invalid, so the placeholder span is never reported.
         let place = raw.map_or(0..0, Spanned::span);
         ReplicationFactor::of_region(raw.map(|raw| *raw.get_ref()), nodes)
             .map_err(|error| self.refuse("region.replication_factor", place, error.into()))
@@ -240,7 +242,8 @@ impl Source<'_> {
         self.unique("region.node.id", "node", &raw.id, &mut seen.nodes)?;
         let http = self.dialled("region.node.http", "http_listen", &raw.http)?;
         let quic = self.dialled("region.node.quic", "quic_listen", &raw.quic)?;
-        // HTTP is TCP and QUIC is UDP, so they may share a port; compared is the canonical form.
+        // HTTP uses TCP and QUIC uses UDP, so they may share a port. Addresses are compared in
+        // canonical form.
         let http_place = Spanned::new(raw.http.span(), http.to_string());
         self.unique(
             "region.node.http",
@@ -285,7 +288,7 @@ impl Source<'_> {
         })
     }
 
-    /// Where a node is dialled for S3 and where it listens, if it serves that.
+    /// Returns a node's advertised and listen addresses for S3, or `None` if it does not serve S3.
     fn s3(
         &self,
         raw: &RawNode,
@@ -316,7 +319,7 @@ impl Source<'_> {
         Ok(Some((dialled, listen)))
     }
 
-    /// An address that others dial.
+    /// Parses an address that clients or peers dial. Rejects wildcard addresses.
     fn dialled(
         &self,
         field: &str,

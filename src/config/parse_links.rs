@@ -1,7 +1,7 @@
-//! `[[link]]`: from the entries of the file to one shape for each direction that they name.
+//! Resolves `[[link]]` entries into the conditions for each direction.
 //!
-//! Entries for both directions come first and those for one direction are laid over them, wherever they stand, so that
-//! the order in the file means nothing.
+//! Bidirectional entries are applied first and one-way entries override them, so the order in the
+//! file does not matter.
 
 use std::collections::BTreeMap;
 
@@ -14,7 +14,7 @@ use super::source::Source;
 use super::types::{RegionConfig, list};
 use crate::model::ids::RegionId;
 
-/// Which directions an entry is about.
+/// The directions to which an entry applies.
 enum Ends {
     Both(Direction),
     One(Direction),
@@ -27,7 +27,8 @@ impl Source<'_> {
         regions: &[RegionConfig],
     ) -> Result<BTreeMap<Direction, LinkShape>, ConfigError> {
         let (mut both, mut one) = (Vec::new(), Vec::new());
-        // There are only so many pairs of regions, so refusing duplicates bounds the entries, too.
+        // The number of region pairs is bounded, so rejecting duplicates also bounds the number of
+        // entries.
         let mut seen = BTreeMap::new();
         for entry in entries {
             let ends = self.ends(entry, regions)?;

@@ -1,4 +1,5 @@
-//! The file that ships, the defaults, and files that are accepted or cannot be read; refusals are in `refusal_test`.
+//! Tests of the shipped configuration, the defaults, and valid or unreadable files. Invalid input
+//! is tested in `validation_test`.
 
 use std::time::Duration;
 
@@ -8,7 +9,7 @@ use crate::model::ids::Zone;
 use crate::model::limits;
 use crate::model::rate_limit::RateLimit;
 
-/// The smallest file that is accepted; the tests break one thing in it.
+/// The smallest valid configuration. Tests introduce one error at a time.
 pub(super) const MINIMAL: &str = r#"cluster = "test"
 [[region]]
 id = "us-east"
@@ -18,7 +19,7 @@ http = "127.0.0.1:8101"
 quic = "127.0.0.1:7101"
 "#;
 
-/// The smallest file with one thing changed.
+/// Returns the minimal configuration with `old` replaced by `new`.
 pub(super) fn minimal_with(old: &str, new: &str) -> String {
     assert!(MINIMAL.contains(old), "{old}");
     MINIMAL.replace(old, new)
@@ -53,7 +54,7 @@ fn the_options_commented_out_in_the_shipped_file_are_the_defaults() {
     let shipped = include_str!("../../regions.toml");
     let options = shipped.find("[replication]").unwrap();
     let uncommented = shipped[options..].replace("\n# ", "\n");
-    // Prose between the tables stays a comment.
+    // Skip the prose between the tables.
     let tables: String = uncommented
         .lines()
         .filter(|line| line.starts_with('[') || line.contains(" = "))
@@ -61,7 +62,7 @@ fn the_options_commented_out_in_the_shipped_file_are_the_defaults() {
         .collect();
     assert_eq!(tables.lines().filter(|line| line.contains(" = ")).count(), 42);
     let mut config = ClusterConfig::parse("regions.toml", &format!("{MINIMAL}{tables}")).unwrap();
-    // The table alone switches it on.
+    // The presence of the table enables HTTPS.
     assert_eq!(config.https.take(), Some(HttpsOptions::default()));
     assert_eq!(config, ClusterConfig::parse("regions.toml", MINIMAL).unwrap());
 }
@@ -206,7 +207,7 @@ fn files_that_cannot_be_read_are_named() {
         "{message}"
     );
 
-    // Latin-1, and what PowerShell writes.
+    // Latin-1, and UTF-16 as written by PowerShell.
     for (bytes, line) in [(&b"# one\n# caf\xe9\n"[..], 2), (b"\xff\xfec\0l\0", 1)] {
         std::fs::write(&path, bytes).unwrap();
         let message = ClusterConfig::load(&path).unwrap_err().to_string();

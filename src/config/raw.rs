@@ -1,7 +1,7 @@
-//! The shape of `regions.toml`: field names and TOML types, each value with its place in the text.
+//! The schema of `regions.toml`: field names and TOML types, with the source span of each value.
 //!
-//! Numbers are read as signed 64-bit, so that -1 is reported as out of range and not as a wrong type. Nothing here
-//! leaves `config`.
+//! Numbers are read as `i64`, so that -1 is reported as out of range instead of as a type error.
+//! These types are private to `config`.
 
 use std::collections::BTreeMap;
 
@@ -11,16 +11,16 @@ use toml::Spanned;
 use super::link::{Bandwidth, Milliseconds, Percent};
 use super::options::{HttpsOptions, ProxyOptions};
 
-/// A table that has only numbers: who reads it knows their names.
+/// A table of integers. Field names are validated when the table is read.
 pub(super) type RawTable = BTreeMap<Spanned<String>, Spanned<i64>>;
 
-/// Top level.
+/// The top-level table.
 #[derive(Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(super) struct RawCluster {
     pub(super) cluster: Spanned<String>,
     pub(super) partitions: Option<Spanned<i64>>,
-    /// Absent means empty, so that both end in the same message.
+    /// Defaults to empty, so that a missing list and an empty list produce the same error.
     #[serde(default)]
     pub(super) region: Vec<Spanned<RawRegion>>,
     #[serde(default)]
@@ -83,7 +83,7 @@ pub(super) struct RawObjects {
 pub(super) struct RawRegion {
     pub(super) id: Spanned<String>,
     pub(super) replication_factor: Option<Spanned<i64>>,
-    /// Absent means empty, so that both end in the same message.
+    /// Defaults to empty, so that a missing list and an empty list produce the same error.
     #[serde(default)]
     pub(super) node: Vec<Spanned<RawNode>>,
 }

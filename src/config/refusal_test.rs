@@ -1,10 +1,10 @@
-//! Bad input to the parser, each with the line, the field and the advice that a person gets.
+//! Tests of invalid configurations, including the line, field and advice in each error.
 
 use super::parse_test::{MINIMAL, minimal_with};
 use super::*;
 use crate::model::limits;
 
-/// A second region for [`MINIMAL`], from line 8 on.
+/// A second region to append to [`MINIMAL`], starting at line 8.
 pub(super) const SECOND: &str = r#"[[region]]
 id = "eu-west"
 [[region.node]]
@@ -13,7 +13,8 @@ http = "127.0.0.1:8102"
 quic = "127.0.0.1:7102"
 "#;
 
-/// Asserts that the text is refused at that line for that field, with all those words.
+/// Asserts that `text` is rejected at `line` and `field` with a message that contains all of
+/// `words`.
 #[track_caller]
 pub(super) fn refused(text: &str, line: usize, field: &str, words: &[&str]) {
     let message = ClusterConfig::parse("regions.toml", text)

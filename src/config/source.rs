@@ -1,6 +1,6 @@
-//! The text that is being parsed: turns places in it into lines, and raw values into valid ones.
+//! Maps spans in the configuration text to line numbers and validates raw values.
 //!
-//! Every refusal of a mistake in the file is made here, so that each has a line and a field.
+//! All errors about the file's contents are created here, so that each has a line and a field.
 
 use std::collections::BTreeMap;
 use std::ops::{Range, RangeInclusive};
@@ -12,10 +12,11 @@ use toml::Spanned;
 use super::error::{ConfigError, Mistake};
 use super::raw::RawTable;
 
-/// How much of a broken line a message repeats: enough to recognise it, and little where the file is no text.
+/// Maximum length of the source excerpt in a syntax error. Long enough to identify the line, but
+/// short in case the file is binary.
 const SHOWN_CHARACTERS_MAX: usize = 60;
 
-/// The file's name, for messages, and its text.
+/// The text of a configuration file, and its name for error messages.
 pub(super) struct Source<'a> {
     pub(super) file_name: &'a str,
     pub(super) text: &'a str,
@@ -50,7 +51,7 @@ impl Source<'_> {
         Err(self.refuse(name, unknown.span(), Mistake::Shape(message)))
     }
 
-    /// A number within its range.
+    /// Checks that a number is within `range`.
     pub(super) fn number(
         &self,
         field: &str,
@@ -74,7 +75,7 @@ impl Source<'_> {
         Err(self.refuse(field, raw.span(), mistake))
     }
 
-    /// A text that has a type of its own, if the field is there.
+    /// Parses an optional string field as `T`.
     pub(super) fn optional<T>(
         &self,
         field: &str,
@@ -87,7 +88,7 @@ impl Source<'_> {
         raw.map(|raw| self.text_field(field, raw)).transpose()
     }
 
-    /// A text that has a type of its own.
+    /// Parses a string field as `T`.
     pub(super) fn text_field<T>(&self, field: &str, raw: &Spanned<String>) -> Result<T, ConfigError>
     where
         T: FromStr,
@@ -98,7 +99,7 @@ impl Source<'_> {
             .map_err(|error: T::Err| self.refuse(field, raw.span(), error.into()))
     }
 
-    /// Refuses the second use of a value in the cluster, naming the line of the first.
+    /// Rejects a duplicate value, reporting the line of its first use.
     pub(super) fn unique(
         &self,
         field: &str,
@@ -119,7 +120,7 @@ impl Source<'_> {
         }
     }
 
-    /// The error for a mistake at that place.
+    /// Builds the error for an invalid field at the given span.
     pub(super) fn refuse(&self, field: &str, place: Range<usize>, mistake: Mistake) -> ConfigError {
         ConfigError::Invalid {
             file: self.file_name.to_owned(),
@@ -129,7 +130,7 @@ impl Source<'_> {
         }
     }
 
-    /// The error for text that is not TOML.
+    /// Builds the error for invalid TOML syntax.
     pub(super) fn refuse_syntax(&self, error: &toml::de::Error) -> ConfigError {
         let place = error.span().unwrap_or_default();
         let shown: String = self
@@ -147,17 +148,17 @@ impl Source<'_> {
         )
     }
 
-    /// The error for TOML that has another shape than `regions.toml`.
+    /// Builds the error for valid TOML that does not match the schema.
     pub(super) fn refuse_shape(&self, mut error: toml::de::Error) -> ConfigError {
         let place = error.span().unwrap_or_default();
-        // Without its input the error shows the path of the field, and with it a picture of the line instead.
+        // Without its input, the error displays the field path instead of a source snippet.
         error.set_input(None);
         let shown = error.to_string();
         let path = shown
             .trim_end()
             .rsplit_once("\nin `")
             .and_then(|(_, path)| path.strip_suffix('`'));
-        // serde names the Rust type.
+        // Replace the Rust type names in serde's message.
         let message = error
             .message()
             .replace("expected i64", "expected a whole number")
@@ -165,12 +166,13 @@ impl Source<'_> {
         self.refuse(path.unwrap_or("top level"), place, Mistake::Shape(message))
     }
 
-    /// The line of a byte of the text, from 1. What is missing at the end belongs to the last line that is there.
+    /// Returns the one-based line number of a byte offset. Offsets at the end of the file map to
+    /// the last non-blank line.
     fn line(&self, byte: usize) -> usize {
         1 + self.before(byte).matches('\n').count()
     }
 
-    /// What that line says.
+    /// Returns the trimmed line that contains a byte offset.
     fn line_text(&self, byte: usize) -> &str {
         self.text
             .lines()
@@ -185,7 +187,8 @@ impl Source<'_> {
     }
 }
 
-/// An optional table while it is read. Takes note of the fields that it is asked for: there are no others.
+/// Reader for an optional table. Records the fields that are read, so that any other field can be
+/// rejected as unknown.
 pub(super) struct Table<'a> {
     source: &'a Source<'a>,
     name: &'static str,
@@ -194,7 +197,7 @@ pub(super) struct Table<'a> {
 }
 
 impl Table<'_> {
-    /// A number within its range, or its default if the field is absent.
+    /// Reads a number within `range`, or returns `default` if the field is absent.
     pub(super) fn number<T: TryFrom<u64>>(
         &mut self,
         field: &'static str,
@@ -213,7 +216,8 @@ impl Table<'_> {
         Ok(T::try_from(number).ok().expect("the range fits the type"))
     }
 
-    /// The same for a duration in milliseconds.
+    /// Reads a duration in milliseconds within `range`, or returns `default` if the field is
+    /// absent.
     pub(super) fn milliseconds(
         &mut self,
         field: &'static str,

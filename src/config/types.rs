@@ -1,7 +1,8 @@
-//! The cluster as the rest of Atoll sees it, and look-ups in it.
+//! The validated cluster configuration and its lookup methods.
 //!
-//! Valid by construction: names are well-formed, region and node ids and dialled addresses are unique, each region has
-//! a node. Regions and nodes keep the order of the file, which is the order that people see in tables.
+//! The types are valid by construction: names are well-formed, IDs and advertised addresses are
+//! unique, and each region has a node. Regions and nodes stay in file order, which is also their
+//! display order.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -17,12 +18,13 @@ use crate::model::agreement::factor::ReplicationFactor;
 use crate::model::health::HealthThresholds;
 use crate::model::ids::{ClusterName, NodeId, PartitionCount, RegionId, Zone};
 
-/// All of `regions.toml`. Made only by the parser ([`ClusterConfig::parse`], [`ClusterConfig::load`]).
+/// The contents of `regions.toml`. Created only by [`ClusterConfig::parse`] and
+/// [`ClusterConfig::load`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ClusterConfig {
-    /// The name that certificates, data folders and links must carry.
+    /// Cluster name, which certificates, data directories and links must match.
     pub cluster: ClusterName,
-    /// How many partitions the keyspace has; fixed for ever once there is data.
+    /// Number of partitions in the keyspace. Cannot change once the cluster has data.
     pub partitions: PartitionCount,
     /// `[replication]`.
     pub replication: ReplicationOptions,
@@ -32,7 +34,7 @@ pub struct ClusterConfig {
     pub storage: StorageOptions,
     /// `[http]`.
     pub http: HttpOptions,
-    /// `[https]`; without it clients get plain HTTP.
+    /// `[https]`, or `None` to serve plain HTTP.
     pub https: Option<HttpsOptions>,
     /// `[proxy]`.
     pub proxy: ProxyOptions,
@@ -44,59 +46,60 @@ pub struct ClusterConfig {
     pub audit: AuditOptions,
     /// `[objects]`.
     pub objects: ObjectsOptions,
-    /// At least one; private so that the look-ups can rely on what the parser checked.
+    /// Never empty. Private so that lookups can rely on the parser's validation.
     pub(super) regions: Vec<RegionConfig>,
-    /// `[[link]]`, for the directions that the file names. No part of what the cluster is: only `atoll wan` reads it.
+    /// `[[link]]` conditions for the configured directions. Used only by the `atoll wan` relay and
+    /// not part of the cluster's identity.
     pub(super) links: BTreeMap<Direction, LinkShape>,
 }
 
 /// One region and its nodes.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RegionConfig {
-    /// Its name, unique in the cluster.
+    /// Region name, unique in the cluster.
     pub id: RegionId,
-    /// Not more than there are nodes; private for the same reason as they are.
+    /// At most the number of nodes. Private to preserve that invariant.
     pub(super) replication_factor: ReplicationFactor,
-    /// At least one; private so that the look-ups can rely on what the parser checked.
+    /// Never empty. Private so that lookups can rely on the parser's validation.
     pub(super) nodes: Vec<NodeConfig>,
 }
 
-/// One node: where others reach it and where it listens.
+/// A node with its advertised and listen addresses.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct NodeConfig {
-    /// Its name, unique in the cluster.
+    /// Node name, unique in the cluster.
     pub id: NodeId,
-    /// Where clients and other nodes dial its HTTP (TCP).
+    /// HTTP address (TCP) advertised to clients and other nodes.
     pub http: HostPort,
-    /// Where other regions dial its QUIC (UDP).
+    /// QUIC address (UDP) advertised to other regions.
     pub quic: HostPort,
-    /// Where the other nodes of its region dial its QUIC: `quic_inside`, or the same as `quic`. Differs where regions have
-    /// networks of their own.
+    /// QUIC address for nodes in the same region. Defaults to `quic`, and differs if the region has
+    /// a private network.
     pub quic_inside: HostPort,
-    /// Where it listens for HTTP: `http_listen`, or the same as `http`. Differs in containers.
+    /// HTTP listen address. Defaults to `http`, and typically differs in containers.
     pub http_listen: HostPort,
-    /// Where it listens for QUIC: `quic_listen`, or the same as `quic`. Differs in containers.
+    /// QUIC listen address. Defaults to `quic`, and typically differs in containers.
     pub quic_listen: HostPort,
-    /// Where clients dial its S3 (TCP); none where it serves none.
+    /// S3 address (TCP) advertised to clients, or `None` if the node does not serve S3.
     pub s3: Option<HostPort>,
-    /// Where it listens for S3: `s3_listen`, or the same as `s3`. Differs in containers.
+    /// S3 listen address. Defaults to `s3`, and typically differs in containers.
     pub s3_listen: Option<HostPort>,
-    /// What fails together within the region, such as a rack or availability zone.
+    /// Failure domain within the region, such as a rack or availability zone.
     pub zone: Option<Zone>,
 }
 
 impl ClusterConfig {
-    /// The regions in the order of the file.
+    /// Returns the regions in file order.
     pub fn regions(&self) -> &[RegionConfig] {
         &self.regions
     }
 
-    /// The names of the regions in the order of the file.
+    /// Returns the region IDs in file order.
     pub fn region_ids(&self) -> impl Iterator<Item = RegionId> {
         self.regions.iter().map(|region| region.id)
     }
 
-    /// The region with that name.
+    /// Returns the region with the given ID.
     pub fn region(&self, id: &RegionId) -> Result<&RegionConfig, ConfigError> {
         self.regions
             .iter()
@@ -107,7 +110,7 @@ impl ClusterConfig {
             })
     }
 
-    /// The node with that name and the region that it is a member of.
+    /// Returns the node with the given ID, together with its region.
     pub fn node(&self, id: &NodeId) -> Result<(&RegionConfig, &NodeConfig), ConfigError> {
         self.nodes()
             .find(|(_, node)| node.id == *id)
@@ -117,32 +120,32 @@ impl ClusterConfig {
             })
     }
 
-    /// Where clients find the S3 of a node; none where it serves none.
+    /// Returns a node's S3 URL, or `None` if the node is unknown or does not serve S3.
     pub fn s3_url(&self, id: &NodeId) -> Option<String> {
         let address = self.node(id).ok()?.1.s3.as_ref()?;
         let scheme = if self.https.is_some() { "https" } else { "http" };
         Some(format!("{scheme}://{address}"))
     }
 
-    /// All nodes with their regions, in the order of the file.
+    /// Returns all nodes with their regions, in file order.
     pub fn nodes(&self) -> impl Iterator<Item = (&RegionConfig, &NodeConfig)> {
         self.regions
             .iter()
             .flat_map(|region| region.nodes.iter().map(move |node| (region, node)))
     }
 
-    /// The other regions, in the order of the file: those that `id` has links to.
+    /// Returns all regions other than `id`, in file order.
     pub fn peers_of(&self, id: &RegionId) -> impl Iterator<Item = &RegionConfig> {
         let id = *id;
         self.regions.iter().filter(move |region| region.id != id)
     }
 
-    /// What the path from one region to another is like: as the file says, or a path without properties.
+    /// Returns the configured conditions for a direction, or the default of an ideal link.
     pub fn link(&self, direction: Direction) -> LinkShape {
         self.links.get(&direction).copied().unwrap_or_default()
     }
 
-    /// Every ordered pair of regions, in the order of the file.
+    /// Returns every ordered pair of distinct regions, in file order.
     pub fn directions(&self) -> impl Iterator<Item = Direction> {
         self.region_ids().flat_map(move |from| {
             let others = self.region_ids().filter(move |to| *to != from);
@@ -150,8 +153,9 @@ impl ClusterConfig {
         })
     }
 
-    /// Makes `own` dial another region, or one node of it, at this address instead of the one in the file, such as that of a
-    /// relay. Who answers there is checked by its certificate, which names no address.
+    /// Overrides the address at which `own` dials another region or one of its nodes, for example
+    /// to use a relay. The peer is still authenticated by its certificate, which contains no
+    /// address.
     pub fn dial_at(
         &mut self,
         own: &RegionId,
@@ -168,14 +172,14 @@ impl ClusterConfig {
                 let only = only.id;
                 self.dial_node_at(own, &only, address)
             }
-            // A region of several nodes may have the name of one of them.
+            // A multi-node region may share its name with one of its nodes.
             Err(_) if self.node(&node).is_ok() => self.dial_node_at(own, &node, address),
             Err(_) if name == own && is_region => Err(ConfigError::OwnRegion(*own)),
             Err(error) => Err(error),
         }
     }
 
-    /// Makes `own` dial a node of another region at this address instead of the one in the file.
+    /// Overrides the address at which `own` dials a node in another region.
     pub fn dial_node_at(
         &mut self,
         own: &RegionId,
@@ -191,7 +195,7 @@ impl ClusterConfig {
         Ok(())
     }
 
-    /// The one node of a region, for what one address must stand for.
+    /// Returns the only node of a region. Fails if the region is unknown or has several nodes.
     pub fn single_node(&self, id: &RegionId) -> Result<&NodeConfig, ConfigError> {
         let region = self.region(id)?;
         match region.nodes.as_slice() {
@@ -203,8 +207,8 @@ impl ClusterConfig {
         }
     }
 
-    /// Checks that all nodes can listen on one machine, as `atoll dev` has them. Parsing does not refuse that several nodes
-    /// listen alike, since in containers each does so on `0.0.0.0`.
+    /// Checks that all nodes can listen on one machine, as `atoll dev` requires. The parser allows
+    /// duplicate listen addresses because containers each listen on `0.0.0.0`.
     pub fn validate_one_machine(&self) -> Result<(), ConfigError> {
         let nodes: Vec<&NodeConfig> = self.nodes().map(|(_, node)| node).collect();
         for (index, node) in nodes.iter().enumerate() {
@@ -227,7 +231,7 @@ impl ClusterConfig {
 }
 
 impl NodeConfig {
-    /// Where it listens, with the fields that say so.
+    /// Returns the listen addresses with their field names.
     fn listeners(&self) -> impl Iterator<Item = (&'static str, &HostPort)> {
         let s3 = self.s3_listen.iter().map(|address| ("s3_listen", address));
         let others = [
@@ -240,24 +244,25 @@ impl NodeConfig {
 
 const QUIC_LISTEN: &str = "quic_listen";
 
-/// All but QUIC is TCP, and has other ports.
+/// Returns whether a listen field is for UDP. Only QUIC is, so it cannot conflict with the TCP
+/// listeners.
 fn is_udp(field: &str) -> bool {
     field == QUIC_LISTEN
 }
 
 impl RegionConfig {
-    /// The nodes in the order of the file, at least one.
+    /// Returns the nodes in file order. Never empty.
     pub fn nodes(&self) -> &[NodeConfig] {
         &self.nodes
     }
 
-    /// How many of them hold each partition.
+    /// Returns the number of voting replicas per partition.
     pub fn replication_factor(&self) -> ReplicationFactor {
         self.replication_factor
     }
 }
 
-/// Names for a message: `a, b, c`.
+/// Joins names for use in a message: `a, b, c`.
 pub(super) fn list(names: impl Iterator<Item = impl fmt::Display>) -> String {
     names.map(|name| name.to_string()).collect::<Vec<_>>().join(", ")
 }
@@ -373,7 +378,7 @@ mod tests {
             message.contains("http_listen") && message.contains("west-1"),
             "{message}"
         );
-        // Both are TCP.
+        // S3 and HTTP both use TCP, so they conflict.
         let text = TWO_REGIONS.replace(
             "http = \"127.0.0.1:3\"",
             "http = \"127.0.0.1:3\"\ns3 = \"b:1\"\ns3_listen = \"0.0.0.0:1\"",

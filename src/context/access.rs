@@ -1,5 +1,5 @@
-//! Who may use this node, as it knows: what may be done without a key, and the keys of clients. Asks nobody, so that it answers also while
-//! it is cut off.
+//! A node's access rules and its catalog of access keys. Lookups use only local state, so they keep
+//! working while the node is partitioned.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::ControlFlow;
@@ -28,24 +28,26 @@ use crate::wire::access_key;
 use crate::wire::codec::DecodeError;
 use crate::wire::keys::meta;
 
-/// Who may use a node.
+/// Authentication settings of a node.
 #[derive(Debug, Clone)]
 pub struct AccessRules {
-    /// What may be done without a key; none is nothing.
+    /// Role of anonymous clients, or `None` to deny anonymous access.
     pub strangers: Option<Role>,
-    /// How often all together may ask who show none.
+    /// Combined rate limit for all anonymous clients.
     pub strangers_limit: Option<RateLimit>,
-    /// Set where a node asks nobody who he is, since only its own machine reaches it: what it is called, besides the names that every
-    /// machine has for itself. Web pages that make their own name lead here are told apart by that.
+    /// Host names accepted in addition to the loopback names, to prevent DNS rebinding. Set only if
+    /// the node skips authentication because it is reachable only from its own machine.
     pub names: Option<Vec<String>>,
-    /// What reads the secrets of keys. Without it the node knows no keys, and looks at none.
+    /// Cluster key that decrypts the secrets of access keys. Without it, the node neither loads nor
+    /// checks access keys.
     pub auth_key: Option<Arc<AuthKey>>,
-    /// For so long keys count while no other region is heard, which may have revoked them. Zero is for ever.
+    /// Time for which access keys stay valid without contact with another region, which may have
+    /// revoked them. Zero means no limit.
     pub max_iam_age: Duration,
 }
 
 impl Default for AccessRules {
-    /// Everybody may do everything.
+    /// Grants full access to all clients.
     fn default() -> Self {
         Self {
             strangers: Some(Role::Admin),
@@ -58,29 +60,31 @@ impl Default for AccessRules {
 }
 
 impl AccessRules {
-    /// What `auth.key` is recognised by, to tell other nodes.
+    /// Returns the fingerprint of `auth.key` that is sent to other nodes.
     pub fn auth_key_mark(&self) -> Option<[u8; 32]> {
         self.auth_key.as_ref().map(|auth_key| auth_key.mark())
     }
 }
 
-/// A key that a node knows.
+/// An access key in a node's catalog.
 #[derive(Clone)]
 pub struct KnownKey {
-    /// What it is.
     pub key: AccessKey,
-    /// The changes that have made it so: a region that has them knows it, too.
+    /// Dots of the key's current versions. A region that has applied them also has this state of
+    /// the key.
     pub changes: Vec<Dot>,
-    /// Somebody has changed its record who has no `auth.key`: it has to be written again.
+    /// Whether the record was modified without `auth.key` and must be rewritten.
     is_spoilt: bool,
-    /// What its secrets are recognised by, and until when they are good.
+    /// Fingerprint and optional expiry time of each secret.
     secrets: Vec<(SecretMark, Option<WallTime>)>,
-    /// What is used of this node with it; none before its record was read, and once it was revoked.
+    /// Resource accounting for the key on this node. `None` before its record is read and after
+    /// revocation.
     usage: Option<Arc<KeyUsage>>,
 }
 
 impl KnownKey {
-    /// Whoever has shown it; none before its record was read, and once it was revoked.
+    /// Returns the key's permissions and limits, or `None` if its record has not been read or it is
+    /// revoked.
     fn holder(&self) -> Option<Holder> {
         Some(Holder {
             grant: self.key.grant.clone(),
@@ -90,42 +94,43 @@ impl KnownKey {
     }
 }
 
-/// Whoever has shown a key.
+/// A client that presented an access key.
 #[derive(Debug)]
 pub struct Holder {
-    /// What he may do.
+    /// Permissions of the key.
     pub grant: Grant,
-    /// How often.
+    /// Request rate limit of the key.
     pub limit: Option<RateLimit>,
-    /// What he uses of this node.
+    /// Resource accounting for the key on this node.
     pub usage: Arc<KeyUsage>,
 }
 
-/// What reading records has brought and is still to be dealt with.
+/// Results of reading key records that have yet to be persisted or logged.
 #[derive(Default)]
 struct Findings {
-    /// Keys that were made or changed, and are not on this node's disk as they are.
+    /// New or changed keys whose accepted state is not yet on this node's disk.
     accepted: BTreeSet<AccessKeyId>,
-    /// Keys that are refused, all or some of their secrets, since this node cannot read them.
+    /// Keys that are fully or partly rejected because this node cannot read the record or some of
+    /// its secrets.
     unreadable: BTreeMap<AccessKeyId, RecordError>,
 }
 
-/// The rules of a node, and the keys that it knows.
+/// A node's access rules and known access keys.
 pub struct AccessCatalog {
-    /// What it was started with.
+    /// Rules that the catalog was loaded with.
     pub rules: AccessRules,
-    /// When that was.
+    /// Time at which the catalog was loaded.
     pub(super) begun: Tick,
-    /// A key was made or changed.
+    /// Notified when a key is created or changed.
     pub changed: Notify,
-    /// What all together use of this node who show no key.
+    /// Combined resource accounting for all anonymous clients.
     pub strangers_usage: Arc<KeyUsage>,
     breaches: Arc<Breaches>,
     keys: RwLock<BTreeMap<AccessKeyId, KnownKey>>,
-    /// Of all that have ever had a key.
+    /// Resource accounting for every tenant that has ever had a key.
     tenants: Mutex<BTreeMap<Tenant, Arc<TenantUsage>>>,
     findings: Arc<Mutex<Findings>>,
-    /// The node would ask nobody for a key, but its cluster has some.
+    /// Set if the node would skip authentication although its cluster has access keys.
     lacks_auth_key: AtomicBool,
 }
 
@@ -153,20 +158,21 @@ impl AccessCatalog {
         Ok(catalog)
     }
 
-    /// Reads what keys were when this node had accepted them last. Their records may say something earlier since then, and the other nodes that
-    /// knew better may have been restarted, too.
+    /// Loads the last state of each key that this node accepted. The key's record may since have
+    /// been rolled back, and the other nodes that had the newer state may also have restarted.
     fn recall(&self, store: &dyn Store) -> Result<(), ReadError> {
         let Some(auth_key) = &self.rules.auth_key else {
             return Ok(());
         };
         scan(store, Family::Meta, &meta::accepted_keys(), |name, record| {
             let id = meta::decode_accepted_key(name)?;
-            // With a version of `auth.key` that is gone nothing proves it any more.
+            // An entry signed with a removed version of `auth.key` can no longer be verified.
             if let Ok(key) = auth_key.verify(id, record) {
                 let recalled = KnownKey {
                     key,
                     changes: Vec::new(),
-                    // Until its record is read, which may have been deleted.
+                    // The record may have been deleted, so assume that it needs a rewrite until it
+                    // is read.
                     is_spoilt: true,
                     secrets: Vec::new(),
                     usage: None,
@@ -177,7 +183,8 @@ impl AccessCatalog {
         })
     }
 
-    /// Deals with what reading records has brought. What keys are is on this node's disk before whatever is written there next.
+    /// Persists newly accepted keys and logs unreadable keys. The accepted state reaches the disk
+    /// before any later write.
     pub(super) fn settle(&self, committer: &dyn Committer) {
         let Findings { accepted, unreadable } = std::mem::take(&mut *self.findings.lock());
         if let Some(auth_key) = self.rules.auth_key.as_ref().filter(|_| !accepted.is_empty()) {
@@ -189,7 +196,7 @@ impl AccessCatalog {
             drop(keys);
             let findings = Arc::clone(&self.findings);
             let written = move |written: Result<(), StoreError>| {
-                // Once more with the next record of the store's own, of which there is one each minute.
+                // Retry with the next system record. One is written every minute.
                 if written.is_err() {
                     findings.lock().accepted.extend(accepted);
                 }
@@ -202,23 +209,29 @@ impl AccessCatalog {
         }
     }
 
-    /// What may be done without a key; none is nothing. A node that is open only because nobody has said otherwise closes when its
-    /// cluster has keys: then its `auth.key` got lost.
+    /// Returns the role of anonymous clients, or `None` if they have no access.
+    ///
+    /// A node that is open only by default denies anonymous access once its cluster has access
+    /// keys, because this means that the node's `auth.key` was lost.
     pub fn strangers(&self) -> Option<Role> {
         self.rules.strangers.filter(|_| !self.lacks_auth_key())
     }
 
-    /// Whether it is closed for that reason.
+    /// Returns whether the node denies access because its cluster has access keys but it has no
+    /// `auth.key`.
     pub fn lacks_auth_key(&self) -> bool {
         self.lacks_auth_key.load(Ordering::Relaxed)
     }
 
-    /// What a key is by its record, and whether the record has to be written again: every node can change it, but what was not written with
-    /// `auth.key` says nothing, and what the key was before does not come back. Then it is what it was known to be. None where nobody has
-    /// made such a key.
+    /// Returns the state of a key according to its record, and whether the record must be
+    /// rewritten. The state is `None` if the key was never validly created.
+    ///
+    /// Any node can modify the record, so versions that are not signed with `auth.key` are ignored,
+    /// as are rollbacks to an earlier state. If nothing valid remains, the last known state is
+    /// returned.
     ///
     /// # Errors
-    /// Where the record may say something that this node cannot read, such as that the key was revoked.
+    /// Fails if this node cannot read a version of the record, which might be a revocation.
     pub fn read(&self, id: AccessKeyId, row: &RegisterRow) -> Result<(Option<AccessKey>, bool), RecordError> {
         let Some(auth_key) = &self.rules.auth_key else {
             return Ok((None, false));
@@ -228,7 +241,7 @@ impl AccessCatalog {
             let content = version.content.as_ref();
             match content.map(|content| auth_key.verify(id, &content.payload)) {
                 Some(Ok(key)) => told.push(key),
-                // Nobody deletes a key.
+                // Keys are never legitimately deleted.
                 Some(Err(RecordError::Forged)) | None => is_spoilt = true,
                 Some(Err(error)) => return Err(error),
             }
@@ -241,7 +254,7 @@ impl AccessCatalog {
         })
     }
 
-    /// What the secrets of a key are recognised by that this node can read, and until when they are good.
+    /// Returns the fingerprint and expiry time of each secret that this node can decrypt.
     fn open_secrets(
         &self,
         auth_key: &AuthKey,
@@ -261,28 +274,28 @@ impl AccessCatalog {
         secrets
     }
 
-    /// Keys whose records have to be written again.
+    /// Returns the keys whose records must be rewritten.
     pub fn spoilt(&self) -> Vec<AccessKeyId> {
         let keys = self.keys.read();
         let spoilt = keys.iter().filter(|(_, known)| known.is_spoilt);
         spoilt.map(|(id, _)| *id).collect()
     }
 
-    /// What the holder of a key may do; none if this is none.
+    /// Authenticates a client by key ID and secret. Returns `None` if the credentials are invalid.
     pub fn grant(&self, id: AccessKeyId, secret: &str, now: WallTime) -> Option<Holder> {
         let auth_key = self.rules.auth_key.as_ref()?;
         let keys = self.keys.read();
         let known = keys.get(&id)?;
         let is_shown = |(mark, until): &(SecretMark, Option<WallTime>)| {
-            // `<`: at its end it is over.
+            // `<`: a secret is invalid from its expiry time onward.
             until.is_none_or(|until| now < until) && auth_key.is_marked(secret, mark)
         };
         let is_holder = known.secrets.iter().any(is_shown);
         known.holder().filter(|_| is_holder)
     }
 
-    /// Whoever says to have signed something with a key, and what `read` makes of the secrets that he may have done it with, the newest first.
-    /// None if this is no key.
+    /// Returns the claimed signer of a request and the result of `read` for each of the key's valid
+    /// secrets, newest first. Returns `None` if the key is unknown or has no valid secret.
     pub fn signer<T>(
         &self,
         id: AccessKeyId,
@@ -291,11 +304,11 @@ impl AccessCatalog {
     ) -> Option<(Holder, Vec<T>)> {
         let auth_key = self.rules.auth_key.as_ref()?;
         let keys = self.keys.read();
-        // Nothing is known of the secrets of one whose record this node cannot read any more.
+        // `secrets` is empty if this node can no longer read the key's record.
         let known = keys.get(&id).filter(|known| !known.secrets.is_empty())?;
         let mut secrets = Vec::new();
         for secret in &known.key.secrets {
-            // `<`: at its end it is over.
+            // `<`: a secret is invalid from its expiry time onward.
             if secret.until.is_none_or(|until| now < until) {
                 secrets.extend(auth_key.reveal(id, &secret.sealed, &read));
             }
@@ -322,14 +335,14 @@ impl AccessCatalog {
         }
     }
 
-    /// What is used of this node with all keys of a tenant.
+    /// Returns the accounting shared by all keys of a tenant, creating it if needed.
     fn usage_of(&self, tenant: Tenant) -> Arc<TenantUsage> {
         let mut tenants = self.tenants.lock();
         let usage = tenants.entry(tenant);
         Arc::clone(usage.or_insert_with(|| Arc::new(TenantUsage::new(tenant))))
     }
 
-    /// Whether it is known here that a key has ended.
+    /// Returns whether this node has seen the key's revocation.
     pub fn is_revoked(&self, id: AccessKeyId) -> bool {
         self.keys
             .read()
@@ -337,26 +350,26 @@ impl AccessCatalog {
             .is_some_and(|known| known.key.is_revoked)
     }
 
-    /// What a key allows; none where it is not known here.
+    /// Returns a key's permissions, or `None` if the key is unknown to this node.
     pub fn grant_of(&self, id: AccessKeyId) -> Option<Grant> {
         Some(self.keys.read().get(&id)?.key.grant.clone())
     }
 
-    /// What people call a key, and whose it is; none where it is not known here.
+    /// Returns a key's name and tenant, or `None` if the key is unknown to this node.
     pub fn name_of(&self, id: AccessKeyId) -> Option<(String, Option<Tenant>)> {
         let keys = self.keys.read();
         let key = &keys.get(&id)?.key;
         Some((key.name.clone(), key.grant.tenant))
     }
 
-    /// The keys that an admin governs, also those that were revoked.
+    /// Returns the keys that `admin` may manage, including revoked keys.
     pub fn keys(&self, admin: &Grant) -> Vec<(AccessKeyId, KnownKey)> {
         let keys = self.keys.read();
         let governed = keys.iter().filter(|(_, known)| admin.governs(&known.key.grant));
         governed.map(|(id, known)| (*id, known.clone())).collect()
     }
 
-    /// How many these are, and how many of all were not revoked.
+    /// Returns the number of keys that `admin` may manage and the total number of unrevoked keys.
     pub fn count_keys(&self, admin: &Grant) -> (usize, usize) {
         let keys = self.keys.read();
         let governed = keys.values().filter(|known| admin.governs(&known.key.grant));
@@ -370,7 +383,8 @@ impl Catalog for AccessCatalog {
         Namespace::iam()
     }
 
-    /// What cannot be read allows nothing. It is no error: a newer version may have written it, and the node serves all others.
+    /// Applies a key record. An unreadable record grants no access but is not an error: a newer
+    /// version may have written it, and the node must keep serving other keys.
     fn take(&self, record: &RecordId, row: &RegisterRow) -> Result<(), DecodeError> {
         let Some(id) = access_key::id_of(record) else {
             return Ok(());
@@ -388,7 +402,8 @@ impl Catalog for AccessCatalog {
             Ok(read) => read,
             Err(error) => {
                 self.findings.lock().unreadable.insert(id, error);
-                // What it was stays known: else something earlier could follow. But nobody here can tell whether that is right.
+                // Keep the last known state to prevent a rollback, but disable its secrets because
+                // the state may be outdated.
                 if let Some(known) = self.keys.write().get_mut(&id) {
                     known.secrets.clear();
                     known.is_spoilt = false;
@@ -411,7 +426,7 @@ impl Catalog for AccessCatalog {
         if known.is_none_or(|known| known.key != key) {
             self.findings.lock().accepted.insert(id);
         }
-        // What is under way goes on to count when the key has changed.
+        // Reuse the accounting so that in-flight requests still count after the key changes.
         let usage = known.and_then(|known| known.usage.clone());
         let usage = usage.unwrap_or_else(|| {
             let tenant = key.grant.tenant.map(|tenant| self.usage_of(tenant));

@@ -1,5 +1,5 @@
-//! Which requests are worked on: so many, and so many bytes of them and of their answers, at a time, and none any more once the node
-//! stops.
+//! Admission control. Limits the number of in-flight requests and the memory held by their bodies
+//! and responses, and rejects new requests during shutdown.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
@@ -13,21 +13,21 @@ use crate::context::pools::{Budget, Permit, Queue, Share, ShareKind};
 use crate::context::tracer::WriteTrace;
 use crate::model::tick::Tick;
 
-/// Why a request was not admitted, or not answered.
+/// Reason why admission control rejected a request or its response.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum NotAdmitted {
-    /// As many as may be are under way.
+    /// The node has reached its limit on in-flight requests.
     Requests,
-    /// The bodies of those under way are as large as they may be together.
+    /// The budget for buffered request bodies is exhausted.
     Bytes,
-    /// The answers that clients have not taken yet are as large as they may be together.
+    /// The budget for responses that clients have not yet read is exhausted.
     Answers,
     Stopping,
     /// The node was removed from its region.
     Expelled,
-    /// Whoever asks does so more often than they may.
+    /// The client exceeded its rate limit.
     Rate,
-    /// As many as may be of one key or tenant are under way.
+    /// An access key or tenant has reached its limit on in-flight requests.
     Key,
 }
 
@@ -42,7 +42,7 @@ impl NotAdmitted {
         Self::Key,
     ];
 
-    /// Its name in metrics.
+    /// Returns the metric label value.
     pub fn name(self) -> &'static str {
         match self {
             Self::Requests => "requests",
@@ -56,7 +56,7 @@ impl NotAdmitted {
     }
 }
 
-/// The places for requests of one node.
+/// Admission controller of a node.
 #[derive(Debug, Default)]
 pub struct Admissions {
     under_way: Arc<UnderWay>,
@@ -64,7 +64,7 @@ pub struct Admissions {
     is_stopping: AtomicBool,
 }
 
-/// What is under way now, and what was refused since the start.
+/// Node-wide resource usage, and rejection counts since startup.
 #[derive(Debug, Default)]
 struct UnderWay {
     node: Share,
@@ -121,11 +121,12 @@ impl UnderWay {
     }
 }
 
-/// The right to have one request worked on. Whoever works on it has a copy; it is given back with the last.
+/// Permit to process one request. Each task that works on the request holds a clone, and the permit
+/// is released when the last clone is dropped.
 #[derive(Debug, Clone)]
 pub struct Admission {
     place: Arc<Place>,
-    /// Of a write that is followed. It goes wherever the write does.
+    /// Trace of the write, if it is traced. Stored here so that it travels with the write.
     pub(crate) trace: Option<Box<WriteTrace>>,
 }
 
@@ -252,7 +253,8 @@ impl Admission {
     }
 }
 
-/// An answer in memory. Its request is done: a node that stops need not wait for who reads slowly.
+/// A buffered response that counts against the response budget. Its request no longer counts as in
+/// flight, so shutdown does not wait for slow readers.
 struct CountedAnswer {
     bytes: Bytes,
     among: Arc<UnderWay>,
@@ -273,7 +275,7 @@ impl Drop for CountedAnswer {
 }
 
 impl Admissions {
-    /// Admits a request that no client has made with a key.
+    /// Admits a request that counts only against the node's limits, not against a client's share.
     pub fn admit(&self, body_bytes: usize, expelled: Option<String>) -> Result<Admission, RegionError> {
         self.admit_to_share(None, body_bytes, expelled)
     }
@@ -310,8 +312,8 @@ impl Admissions {
         Ok(admission)
     }
 
-    /// The node is about to stop: whoever asks whether to send requests is told not to, and what comes all the same is
-    /// admitted.
+    /// Marks the node as draining before shutdown. Readiness probes fail from now on, but requests
+    /// are still admitted.
     pub fn leave(&self) {
         self.is_leaving.store(true, Ordering::Release);
     }
@@ -320,7 +322,7 @@ impl Admissions {
         self.is_leaving.load(Ordering::Acquire)
     }
 
-    /// From here on nothing new is admitted; what was admitted is finished.
+    /// Stops admitting requests. Requests that were already admitted run to completion.
     pub fn stop(&self) {
         self.is_stopping.store(true, Ordering::Release);
     }
@@ -329,7 +331,8 @@ impl Admissions {
         self.is_stopping.load(Ordering::Acquire)
     }
 
-    /// Waits until no request has come to this node, which stops, for so long. The caller bounds the time.
+    /// Waits until the stopping node has received no requests for `quiet`. The caller sets the
+    /// timeout.
     pub async fn wait_until_quiet(&self, quiet: Duration) {
         loop {
             let before = self.refused(NotAdmitted::Stopping);
@@ -340,7 +343,7 @@ impl Admissions {
         }
     }
 
-    /// Requests that are admitted and not finished.
+    /// Returns the number of admitted requests that have not finished.
     pub fn under_way(&self) -> usize {
         self.under_way.node.used(Budget::Requests)
     }
@@ -354,12 +357,12 @@ impl Admissions {
         pools.map(|((name, capacity), used)| (name, used as f64 / capacity as f64))
     }
 
-    /// A request was refused before it was to be admitted.
+    /// Counts a request that was rejected before reaching admission.
     pub(super) fn note_refusal(&self, why: NotAdmitted) {
         self.under_way.refused[why as usize].note();
     }
 
-    /// How many were refused for a reason.
+    /// Returns the number of rejections for a reason.
     pub fn refused(&self, why: NotAdmitted) -> u64 {
         self.under_way.refused[why as usize].get()
     }
@@ -433,7 +436,7 @@ mod tests {
     fn an_answer_counts_until_its_last_byte_is_gone() {
         let admissions = Admissions::default();
         let admission = admissions.admit(0, None).unwrap();
-        // Two of them are three quarters.
+        // Two pages use three quarters of the budget.
         let page = Bytes::from(vec![b'x'; limits::ANSWER_BYTES_MAX / 8 * 3]);
         let first = admission.count_answer(page.clone()).unwrap();
         let second = admission.count_answer(page.clone()).unwrap();

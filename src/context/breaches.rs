@@ -1,25 +1,27 @@
-//! What other nodes have tried that none does which is what its certificate says (decision 0034): refused where it is found, counted for
-//! metrics, and said in the log. Whoever has stolen a certificate may try as often as it likes, so the log hears of each kind ever more
-//! seldom.
+//! Counts and logs protocol violations: actions that no legitimate holder of a node certificate
+//! performs (decision 0034).
+//!
+//! The code that detects a violation rejects it. An attacker with a stolen certificate can retry
+//! indefinitely, so each kind is logged with exponentially decreasing frequency.
 
 use std::fmt::Display;
 
 use crate::context::counts::Counter;
 
-/// What a node has tried.
+/// A kind of protocol violation by another node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Breach {
-    /// To send changes of another region that nobody has asked it for.
+    /// Sending another region's changes unsolicited.
     ForeignChanges,
-    /// To tell of changes that the region which would make them has not made.
+    /// Reporting changes that their origin region never made.
     UnmadeChanges,
-    /// To name a moment that is years ahead.
+    /// Sending a timestamp that is years in the future.
     FarFuture,
-    /// To ask another region for what is its own operators' business.
+    /// Sending another region a request that is reserved for that region's operators.
     Administration,
-    /// To speak in the name of another node.
+    /// Claiming the identity of another node.
     OtherName,
-    /// To make or change a key of a client, which takes the cluster's `auth.key`.
+    /// Creating or changing an access key without the cluster's `auth.key`.
     ForgedKey,
 }
 
@@ -33,7 +35,7 @@ impl Breach {
         Self::ForgedKey,
     ];
 
-    /// As metrics name it.
+    /// Returns the metric label value.
     pub fn name(self) -> &'static str {
         match self {
             Self::ForeignChanges => "foreign_changes",
@@ -46,17 +48,17 @@ impl Breach {
     }
 }
 
-/// How often each was tried.
+/// Counters for each kind of protocol violation.
 #[derive(Debug, Default)]
 pub struct Breaches([Counter; Breach::ALL.len()]);
 
 impl Breaches {
-    /// A node, or one of a region, has tried something: it was refused.
+    /// Records a rejected violation. `by` identifies the offending node or region.
     pub fn note(&self, breach: Breach, by: &dyn Display, detail: &dyn Display) {
         let counter = &self.0[breach as usize];
         counter.note();
         let count = counter.get();
-        // The first, the second, the fourth and so on.
+        // Log the first, second, fourth occurrence and so on.
         if count.is_power_of_two() {
             let breach = breach.name();
             tracing::warn!(%by, breach, %detail, count, "rejected a protocol violation: see docs/security.md, and revoke the node's \

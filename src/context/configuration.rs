@@ -1,38 +1,38 @@
-//! The configuration that a node runs with, and reading it again.
+//! Inspection and reloading of a node's active configuration.
 
 use std::time::SystemTime;
 
 use crate::context::errors::RegionError;
 
-/// What is known of the configuration.
+/// Status of a node's configuration.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ConfigurationView {
-    /// Names the contents of the file that is in force: equal on nodes that run with equal files.
+    /// Identifies the contents of the active file. Nodes with equal files have equal versions.
     pub version: String,
-    /// Since when.
+    /// Time at which the active configuration took effect.
     pub since: SystemTime,
-    /// What is being put into force, if anything is.
+    /// Version that is being applied, if any.
     pub next: Option<String>,
-    /// Why what was read last is not in force.
+    /// Reason why the most recently read configuration was not applied.
     pub error: Option<String>,
 }
 
-/// The configuration of a node that may be able to read it again.
+/// A node's configuration source, which may support reloading.
 pub trait Configuration: Send + Sync + 'static {
-    /// What is in force.
+    /// Returns the current configuration status.
     fn view(&self) -> ConfigurationView;
 
-    /// Reads the file again, checks it, and puts it into force soon: [`Self::view`] tells when. `members` are the nodes that
-    /// take part in the region.
+    /// Rereads and validates the file, then applies it asynchronously. Poll [`Self::view`] for
+    /// completion. `members` lists the current members of the region.
     fn reload(&self, members: &[String]) -> Result<ConfigurationView, RegionError>;
 }
 
-/// One that stays as it is.
+/// A configuration that cannot be reloaded.
 #[derive(Debug, Clone)]
 pub struct FixedConfiguration {
     /// See [`ConfigurationView::version`].
     pub version: String,
-    /// Since when.
+    /// Time at which the configuration took effect.
     pub since: SystemTime,
 }
 

@@ -1,51 +1,49 @@
-//! What is counted on a node since its parts were made: from any thread without a lock, for metrics.
+//! Lock-free counters and histograms for metrics. They start at zero when the node's components are
+//! created.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use crate::model::rows::Resolved;
 
-/// A number that only grows.
+/// A monotonically increasing counter.
 #[derive(Debug, Default)]
 pub struct Counter(AtomicU64);
 
 impl Counter {
-    /// It has happened once more.
     pub fn note(&self) {
         self.add(1);
     }
 
-    /// It has happened so often.
     pub fn add(&self, count: u64) {
         self.0.fetch_add(count, Ordering::Relaxed);
     }
 
-    /// How often so far.
     pub fn get(&self) -> u64 {
         self.0.load(Ordering::Relaxed)
     }
 }
 
-/// What has happened to the groups of a region's partitions.
+/// Event counters for the Raft groups of a region's partitions.
 #[derive(Debug, Default)]
 pub struct GroupCounts {
-    /// Times that this node has begun to lead a partition.
+    /// Number of times this node became the leader of a partition.
     pub elections_won: Counter,
-    /// Groups that have ended and were started again.
+    /// Number of times a group stopped and was restarted.
     pub restarts: Counter,
-    /// Whole partitions that other nodes got from this one.
+    /// Partition snapshots sent to other nodes.
     pub snapshots_sent: Counter,
-    /// Whole partitions that this node got from others.
+    /// Partition snapshots received from other nodes.
     pub snapshots_received: Counter,
     /// Diverged replicas that were dropped before the leader could merge their changes.
     pub discarded_replicas: Counter,
 }
 
-/// How often concurrent changes met, by how that was resolved.
+/// Conflict counters by type of resolution.
 #[derive(Debug, Default)]
 pub struct ConflictCounts([Counter; Resolved::ALL.len()]);
 
 impl ConflictCounts {
-    /// Takes note of what an entry has resolved.
+    /// Counts the conflicts that an entry resolved.
     pub fn note(&self, resolved: &[Resolved]) {
         for way in resolved {
             let place = Resolved::ALL.iter().position(|other| other == way);
@@ -53,22 +51,22 @@ impl ConflictCounts {
         }
     }
 
-    /// How often each way was taken.
+    /// Returns the count for each type of resolution.
     pub fn all(&self) -> impl Iterator<Item = (Resolved, u64)> + '_ {
         Resolved::ALL.into_iter().zip(self.0.iter().map(Counter::get))
     }
 }
 
-/// How often values fell into which ranges. A value costs two additions.
+/// A histogram with fixed buckets. Recording a value costs two atomic additions.
 #[derive(Debug)]
 pub struct Histogram {
-    /// Where each range ends, in ascending order; what is above the last one falls into a range of its own.
+    /// Inclusive upper bounds in ascending order. Larger values go into an overflow bucket.
     ends: &'static [u64],
     counts: Box<[Counter]>,
     sum: Counter,
 }
 
-/// Ends of ranges of which each is `factor` times as far as the one before.
+/// Returns `N` bucket bounds that start at `first` and grow by `factor`.
 pub const fn powers<const N: usize>(first: u64, factor: u64) -> [u64; N] {
     let mut ends = [first; N];
     let mut place = 1;
@@ -90,19 +88,20 @@ impl Histogram {
     }
 
     pub fn note(&self, value: u64) {
-        // `<`: a value at the end of a range is in it, as Prometheus has it.
+        // `<`: upper bounds are inclusive, as in Prometheus.
         let place = self.ends.partition_point(|end| *end < value);
         self.counts[place].note();
         self.sum.add(value);
     }
 
-    /// The end of each range, which the last one has not, and how many values fell into it.
+    /// Returns the upper bound and non-cumulative count of each bucket. The bound of the overflow
+    /// bucket is `None`.
     pub fn ranges(&self) -> impl Iterator<Item = (Option<u64>, u64)> + '_ {
         let ends = self.ends.iter().copied().map(Some).chain([None]);
         ends.zip(self.counts.iter().map(Counter::get))
     }
 
-    /// Of all values.
+    /// Returns the sum of all recorded values.
     pub fn sum(&self) -> u64 {
         self.sum.get()
     }

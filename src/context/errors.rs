@@ -1,4 +1,5 @@
-//! Why a region did not do what it was asked. Other nodes are told so as it is, and `api` maps each to HTTP in one place.
+//! Errors from executing a request in a region. They are sent to other nodes unchanged, and `api`
+//! maps them to HTTP in one place.
 
 use serde::{Deserialize, Serialize};
 
@@ -7,22 +8,23 @@ use crate::model::ids::NodeId;
 use crate::model::partition_set::PartitionSet;
 use crate::model::record::Version;
 
-/// Why a request failed. The messages say what a person can do. They do not name the namespace, which each tenant has its own name for.
+/// Reason why a request failed. Messages suggest a next step. They omit the namespace, because
+/// tenants refer to it by a different name.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error, Serialize, Deserialize)]
 pub enum RegionError {
-    /// The request makes no sense in this cluster.
+    /// The request is invalid for this cluster.
     #[error("{0}")]
     Invalid(String),
-    /// Something named does not exist.
+    /// The resource does not exist.
     #[error("{0}")]
     NotFound(String),
-    /// The request contradicts the state of what it names.
+    /// The request conflicts with the current state of the resource.
     #[error("{0}")]
     Conflict(String),
-    /// Too much is under way; nothing was done. Try again after a second.
+    /// Too much work is in flight. Nothing was changed. Retry after one second.
     #[error("{0}")]
     Overloaded(String),
-    /// The region has trouble, and the request can wait; nothing was done.
+    /// A low-priority request was shed because the region is not healthy. Nothing was changed.
     #[error(
         "this region is {} and is rejecting low-priority requests: nothing was changed; retry \
          after {} s, in another region, or without Atoll-Priority",
@@ -33,51 +35,53 @@ pub enum RegionError {
     /// A guarantee cannot be met now.
     #[error("{reason}")]
     Unavailable {
-        /// Which and why.
+        /// Describes the guarantee and why it cannot be met.
         reason: String,
-        /// Whether the write may nevertheless have been made: then only reading tells.
+        /// Whether the write may have been applied anyway. Only a read can determine that.
         outcome_unknown: bool,
     },
     /// A guarantee was not met in time.
     #[error("{reason}")]
     TimedOut {
-        /// Which and why.
+        /// Describes the guarantee and why it was not met.
         reason: String,
-        /// What is known of the write.
+        /// Commit status of the write.
         committed: Committed,
     },
-    /// Another node of the region leads the partition; nothing was done. Region-internal: clients see it only when nobody
-    /// leads until their time is over.
+    /// This node does not lead the partition. Nothing was changed. Clients see this error only if
+    /// no leader is found before their deadline.
     #[error(
         "the partition currently has no leader in this region: nothing was changed; retry in a \
          second or in another region"
     )]
     NotLeader {
-        /// Who leads, as far as this node knows.
+        /// The current leader, if known.
         leader: Option<NodeId>,
     },
-    /// These partitions are not here; nothing was done. Who was asked by another node of the region says it of itself, clients are told
-    /// it of all that are heard.
+    /// No replica of these partitions is available. Nothing was changed. Between nodes, the error
+    /// refers to the responding node. For clients, it refers to all reachable nodes.
     #[error(
         "no reachable node holds partition {}: start the nodes that do (`atoll node list` shows \
          which are unreachable), or use another region",
         listed(.0)
     )]
     NotHeld(Box<PartitionSet>),
-    /// The region is not the home of the namespace, as the leader of the partition has found; nothing was done. The client is
-    /// told only when its time is over: else whoever asks looks for the home again.
+    /// The partition leader found that this region is not the namespace's home region. Nothing was
+    /// changed. The caller resolves the home region again and retries, so clients see this error
+    /// only at their deadline.
     #[error("{0}")]
     NotHome(String),
-    /// This node failed: its store or one of its own parts.
+    /// The store or another component of this node failed.
     #[error("{0}")]
     Internal(String),
-    /// The client may not do it, which another node has not known; nothing was done.
+    /// The client is not authorized, which the forwarding node did not detect. Nothing was changed.
     #[error("{0}: nothing was changed")]
     NotAllowed(String),
-    /// The write adds to a namespace that has used up its quota, or whose tenant has; nothing was done.
+    /// The write would grow a namespace or tenant that has exhausted its quota. Nothing was
+    /// changed.
     #[error("{0}")]
     QuotaUsedUp(String),
-    /// As [`Self::NotAllowed`], to somebody who has shown no key; nothing was done.
+    /// Like [`Self::NotAllowed`], but for an anonymous client. Nothing was changed.
     #[error("{0}: nothing was changed; provide an access key")]
     KeyNeeded(String),
     /// The write is based on bucket settings that have changed since. Nothing was written.
@@ -89,24 +93,24 @@ pub enum RegionError {
     Unreadable(String),
 }
 
-/// Whether a write was made that has no answer.
+/// Commit status of a request that timed out.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Committed {
-    /// No, or it was none.
+    /// The write was not committed, or the request was not a write.
     No,
-    /// Nobody knows.
+    /// The write may or may not have been committed.
     Unknown,
-    /// It is durable in the region.
+    /// The write is durable in the region.
     Here {
-        /// Of its last change, if it is known.
+        /// Version of the write's last change, if known.
         version: Option<Version>,
-        /// A session token that covers it, as clients carry it.
+        /// Encoded session token that covers the write.
         session: String,
     },
 }
 
 impl RegionError {
-    /// A guarantee cannot be met now, and nothing was done.
+    /// Returns the error for a guarantee that cannot be met now, when nothing was changed.
     pub fn unavailable(reason: impl Into<String>) -> Self {
         Self::Unavailable {
             reason: reason.into(),
@@ -123,7 +127,7 @@ impl RegionError {
         )
     }
 
-    /// What was asked was answered as something else.
+    /// Returns the error for a response whose type does not match the request.
     pub fn unexpected() -> Self {
         Self::Internal("the response type does not match the request".to_owned())
     }

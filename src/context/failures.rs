@@ -1,5 +1,7 @@
-//! What has failed. Actors are shown by `status` and metrics: partitions are started again, and only what stays failed is shown
-//! until the node is restarted. Work that goes on for ever begins anew by itself.
+//! Tracks actor failures for `status` and metrics, and restarts background work that panics.
+//!
+//! Failed partitions are restarted. Only permanent failures are listed, and they remain until the
+//! node restarts.
 
 use std::panic::AssertUnwindSafe;
 use std::time::Duration;
@@ -9,13 +11,13 @@ use parking_lot::Mutex;
 
 use crate::context::counts::Counter;
 
-/// More are not kept: the first ones tell most.
+/// Maximum number of failures retained. The earliest are the most informative.
 const FAILURES_MAX: usize = 16;
-/// Until work begins anew that has panicked: it may do so each time.
+/// Delay before restarting work that panicked, in case it panics every time.
 const PAUSE: Duration = Duration::from_secs(1);
 
-/// Does what has no end, and begins it anew when it panics: whatever is done beside it in the same task goes on. It must find in the store
-/// where it was.
+/// Runs long-lived work and restarts it after a panic, without affecting other futures in the same
+/// task. The work must recover its progress from the store.
 pub async fn keep_going<F: Future<Output = ()>>(what: &'static str, begin: impl Fn() -> F) {
     loop {
         let ended = AssertUnwindSafe(begin()).catch_unwind().await;
@@ -47,12 +49,12 @@ impl Failures {
         self.lasting.lock().clone()
     }
 
-    /// A partition that had failed works again.
+    /// Records that a failed partition was restarted.
     pub fn note_restart(&self) {
         self.restarts.note();
     }
 
-    /// How often a partition was started again.
+    /// Returns the number of partition restarts.
     pub fn restarts(&self) -> u64 {
         self.restarts.get()
     }

@@ -1,7 +1,7 @@
-//! Who leads each partition of this region, as this node knows it. Written by whoever runs the groups, read by links,
-//! requests and `status`.
+//! This node's view of the leader and local replica of each partition. Updated by the Raft groups
+//! and read by links, requests and `status`.
 //!
-//! The only node of a region leads everything, always; nobody writes to its table.
+//! In a single-node region, the node always leads every partition and leadership is never updated.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::OnceLock;
@@ -17,62 +17,69 @@ use crate::model::ids::{NodeId, PartitionCount, PartitionId};
 use crate::model::partition_set::PartitionSet;
 use crate::model::raft::Term;
 
-/// One partition's group.
+/// This node's view of one partition's Raft group.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct GroupView {
-    /// Who leads it and in which term, as far as this node has heard.
+    /// The last known leader and its term.
     pub leader: Option<(NodeId, Term)>,
-    /// This node leads it, and has applied everything up to an entry of its own: it takes writes.
+    /// Whether this node is the leader and has applied an entry from its own term, so that it can
+    /// accept writes.
     pub is_serving: bool,
-    /// No later leader gives a stamp up to this one, in what this node leads.
+    /// Closed timestamp of a partition that this node leads. No later leader assigns a timestamp at
+    /// or below it.
     pub promised: Hlc,
-    /// The partition's actor was started again, and has not heard yet that this node leads, if it does.
+    /// Whether the partition's actor has restarted and must be notified again if this node is the
+    /// leader.
     pub has_restarted: bool,
 }
 
-/// What this node may promise to other regions in the partitions that it leads.
+/// The closed timestamp that this node may announce to other regions for the partitions it leads.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Promised {
-    /// Every stamp that is given from now on is greater,
+    /// All timestamps assigned from now on are greater than this value.
     pub through: Hlc,
-    /// but for these partitions.
+    /// Partitions to which `through` does not apply.
     pub except: BTreeSet<PartitionId>,
 }
 
-/// The copy of a partition: it is held when all of it is there, and it neither goes nor is to go.
+/// State of a local replica. The replica is held if it is complete, resynced, assigned to this node
+/// and not being dropped.
 #[derive(Debug, Clone, Copy)]
 struct Copy {
     is_there: bool,
-    /// The region has what the others had when it began; without that nobody may read it, however whole it is.
+    /// Whether the region has the data that other regions had when it started. Until then, even a
+    /// complete replica must not be read.
     is_filled: bool,
     is_going: bool,
     is_spare: bool,
 }
 
-/// All groups of a node.
+/// Leadership and replica state of all partitions on a node.
 pub struct GroupTable {
     own: NodeId,
-    /// None in a region of one node.
+    /// `None` in a single-node region.
     groups: Option<Mutex<Vec<GroupView>>>,
-    /// By partition: how often it was begun or ceased to be held here. Even while it is.
+    /// Per-partition generation, incremented whenever the replica starts or stops being held. An
+    /// even value means held.
     holding: Vec<AtomicU64>,
-    /// By partition, for those who write `holding`.
+    /// Per-partition replica state. The lock also serializes updates to `holding`.
     copies: Mutex<Vec<Copy>>,
     changed: Notify,
-    /// Partitions whose groups have the rows of another region in their logs, which this node has joined.
+    /// Partitions in which this node has merged another region's rows from the Raft log.
     joined: Mutex<PartitionSet>,
-    /// The region does not have this node any more.
+    /// Whether this node has been removed from its region.
     is_expelled: AtomicBool,
     /// See [`Self::knows_configurations`].
     knows_configurations: AtomicBool,
-    /// Whoever runs the groups; without, what is written here counts.
+    /// Source of lease and reachability information from the Raft groups. If unset, the table alone
+    /// determines leadership.
     judge: OnceLock<Box<dyn GroupJudge>>,
-    /// What has happened to them.
+    /// Event counters for the groups.
     pub counts: GroupCounts,
 }
 
 impl GroupTable {
-    /// Of the only node of its region.
+    /// Creates the table for a single-node region.
     pub fn alone(own: NodeId, count: PartitionCount) -> Self {
         Self {
             groups: None,
@@ -80,7 +87,7 @@ impl GroupTable {
         }
     }
 
-    /// Of one node among several, which knows nothing yet.
+    /// Creates the table for a node in a multi-node region, with no known leaders.
     pub fn new(own: NodeId, count: PartitionCount) -> Self {
         let groups = count.ids().map(|_| GroupView::default()).collect();
         let there = Copy {
@@ -103,18 +110,19 @@ impl GroupTable {
         }
     }
 
-    /// Whether this node has its region to itself.
+    /// Returns whether this node is the only node in its region.
     pub fn is_alone(&self) -> bool {
         self.groups.is_none()
     }
 
-    /// Whether this node has caught up with the region's group since it was started. Until then it may lack how namespaces are configured: it
-    /// was away, or a crash has taken what it had applied without an fsync.
+    /// Returns whether this node has caught up with the region's Raft group since startup. Until
+    /// then, its namespace configurations may be stale because it was offline or lost unsynced
+    /// changes in a crash.
     pub fn knows_configurations(&self) -> bool {
         self.is_alone() || self.knows_configurations.load(Ordering::Acquire)
     }
 
-    /// It has.
+    /// Records that this node has caught up with the region's Raft group.
     pub fn note_configurations_known(&self) {
         self.knows_configurations.store(true, Ordering::Release);
     }
@@ -123,13 +131,15 @@ impl GroupTable {
         Some(self.groups.as_ref()?.lock())
     }
 
-    /// Whether this node has a copy of a partition that reads may be answered from.
+    /// Returns whether this node has a replica of the partition that can serve reads.
     pub fn holds(&self, partition: PartitionId) -> bool {
         self.holding_since(partition).is_some()
     }
 
-    /// The same, with a number that is another one when the copy was given up in between, be it there again: what was read
-    /// counts only if it is the same before and after.
+    /// Returns the generation of the replica, or `None` if it is not held.
+    ///
+    /// The generation changes when the replica is dropped, even if it is later restored. A read is
+    /// valid only if the generation is the same before and after it.
     pub fn holding_since(&self, partition: PartitionId) -> Option<u64> {
         let since = match self.holding.get(usize::from(partition.0)) {
             Some(since) => since.load(Ordering::Acquire),
@@ -138,32 +148,37 @@ impl GroupTable {
         since.is_multiple_of(2).then_some(since)
     }
 
-    /// The copy of a partition is there from now on, or is not: before any of it goes, and after all of it has come.
+    /// Sets whether the replica's data is complete. Clear the flag before removing any data, and
+    /// set it only after all data has arrived.
     pub fn set_held(&self, partition: PartitionId, is_held: bool) {
         self.change_copy(partition, |copy| copy.is_there = is_held);
     }
 
-    /// The region has what the others had of a partition when it began, or has not.
+    /// Sets whether the region has resynced the partition, meaning that it has the data that other
+    /// regions had when it started.
     pub fn set_filled(&self, partition: PartitionId, is_filled: bool) {
         self.change_copy(partition, |copy| copy.is_filled = is_filled);
     }
 
-    /// See [`Self::set_filled`]; true where this node has no copy, and cannot know.
+    /// Returns the flag set by [`Self::set_filled`], or `true` if this node has no replica and
+    /// cannot determine it.
     pub fn is_filled(&self, partition: PartitionId) -> bool {
         self.copy(partition).is_none_or(|copy| copy.is_filled)
     }
 
-    /// The copy of a partition is about to be given up, whatever is said of it meanwhile; or is not any more.
+    /// Sets whether the replica is about to be dropped. While set, the replica is not held
+    /// regardless of the other flags.
     pub(crate) fn set_going(&self, partition: PartitionId, is_going: bool) {
         self.change_copy(partition, |copy| copy.is_going = is_going);
     }
 
-    /// This node is not to have a copy of a partition, whether it has one or not; or is to have one.
+    /// Sets whether the partition is unassigned from this node, regardless of whether a replica is
+    /// still present.
     pub(crate) fn set_spare(&self, partition: PartitionId, is_spare: bool) {
         self.change_copy(partition, |copy| copy.is_spare = is_spare);
     }
 
-    /// Whether all of a copy is there, be it held or not.
+    /// Returns whether the replica's data is complete, even if the replica is not held.
     pub(crate) fn has_copy(&self, partition: PartitionId) -> bool {
         self.copy(partition).is_none_or(|copy| copy.is_there)
     }
@@ -186,12 +201,13 @@ impl GroupTable {
         }
     }
 
-    /// The partitions of which this node has a copy.
+    /// Returns the partitions in `all` that this node holds.
     pub fn held(&self, all: impl Iterator<Item = PartitionId>) -> PartitionSet {
         all.filter(|partition| self.holds(*partition)).collect()
     }
 
-    /// Why this node must not answer anything any more: the region goes on without it, so what it has grows old.
+    /// Returns an error message if this node was removed from its region. A removed node must not
+    /// serve requests because its data is no longer updated.
     pub fn expelled(&self) -> Option<String> {
         self.is_expelled.load(Ordering::Acquire).then(|| {
             format!(
@@ -207,21 +223,21 @@ impl GroupTable {
         self.is_expelled.store(is_expelled, Ordering::Release);
     }
 
-    /// This node has joined the rows of another region, which the group has agreed on.
+    /// Records that this node has merged another region's rows after the Raft group committed them.
     pub fn note_joined(&self, partition: PartitionId) {
         self.joined.lock().insert(partition);
     }
 
-    /// The partitions of which that was said since it was asked last.
+    /// Returns and clears the set of partitions in which rows were merged.
     pub(crate) fn take_joined(&self) -> PartitionSet {
         std::mem::take(&mut *self.joined.lock())
     }
 
-    /// What is known of one group.
+    /// Returns this node's view of a partition's group.
     pub fn view(&self, partition: PartitionId) -> GroupView {
         let alone = GroupView {
             leader: Some((self.own, Term(0))),
-            // What it does not have yet it leads to nothing.
+            // A single node cannot serve a partition that it does not hold yet.
             is_serving: self.holds(partition),
             ..GroupView::default()
         };
@@ -229,23 +245,25 @@ impl GroupTable {
             .map_or(alone, |groups| groups[usize::from(partition.0)])
     }
 
-    /// Whether this node leads a partition and takes its writes.
+    /// Returns whether this node leads a partition and accepts its writes.
     pub fn leads(&self, partition: PartitionId) -> bool {
         self.view(partition).is_serving && self.is_filled(partition)
     }
 
-    /// Whether this node leads a partition's group, be there anything to read and write yet or not.
+    /// Returns whether this node leads a partition's group, even if the partition still needs a
+    /// resync.
     pub fn decides(&self, partition: PartitionId) -> bool {
         self.is_alone() || self.view(partition).is_serving
     }
 
-    /// Whether nobody else can have led a partition until now: what this node has applied is then all that anybody was
-    /// answered. To be asked after that was looked at.
+    /// Returns whether this node leads a partition under a valid lease. If so, no other node can
+    /// have become leader, and the applied state includes every acknowledged write. Call this after
+    /// reading the state.
     pub fn leads_by_lease(&self, partition: PartitionId) -> bool {
         self.leads(partition) && self.holds_lease(partition)
     }
 
-    /// The same as [`Self::decides`], by a lease.
+    /// Like [`Self::decides`], but also requires a valid lease.
     pub fn decides_by_lease(&self, partition: PartitionId) -> bool {
         self.decides(partition) && self.holds_lease(partition)
     }
@@ -254,22 +272,24 @@ impl GroupTable {
         self.judge.get().is_none_or(|judge| judge.holds_lease(partition))
     }
 
-    /// Who knows that. Only the first call counts.
+    /// Installs the source of lease and reachability information. Later calls are ignored.
     pub(crate) fn set_judge(&self, judge: Box<dyn GroupJudge>) {
         let _ = self.judge.set(judge);
     }
 
-    /// The nodes that are not heard; none where nobody runs groups.
+    /// Returns the unreachable nodes of the region. The result is empty if no Raft groups are
+    /// running.
     pub fn silence(&self) -> Silence {
         self.judge.get().map(|judge| judge.silence()).unwrap_or_default()
     }
 
-    /// Which node leads a partition, as far as this one has heard.
+    /// Returns the last known leader of a partition.
     pub fn leader(&self, partition: PartitionId) -> Option<NodeId> {
         self.view(partition).leader.map(|(node, _)| node)
     }
 
-    /// The partitions of which this node takes writes, each with its term.
+    /// Returns the partitions for which this node accepts writes, with their terms. Empty in a
+    /// single-node region.
     pub fn led(&self) -> BTreeMap<PartitionId, Term> {
         let Some(groups) = self.lock() else {
             return BTreeMap::new();
@@ -280,7 +300,8 @@ impl GroupTable {
             .collect()
     }
 
-    /// What may be promised to other regions where `wanted` is what this node itself will not go below again.
+    /// Returns the closed timestamp to announce to other regions. `wanted` is the timestamp that
+    /// this node has closed locally, which bounds the result.
     pub fn promise(&self, wanted: Hlc) -> Promised {
         let Some(groups) = self.lock() else {
             return Promised {
@@ -302,8 +323,8 @@ impl GroupTable {
         }
     }
 
-    /// The actor of a partition has failed: what it knew of its leadership is gone, and told again when it `has_restarted`. Nothing
-    /// to do where this node has its region to itself.
+    /// Records that a partition's actor failed and lost its leadership state. The actor is notified
+    /// again once `has_restarted` is set. Does nothing in a single-node region.
     pub fn note_failure(&self, partition: PartitionId, has_restarted: bool) {
         if !self.is_alone() {
             self.update(partition, |group| {
@@ -313,10 +334,10 @@ impl GroupTable {
         }
     }
 
-    /// Changes what is known of one group.
+    /// Updates the view of a group, and wakes waiters if its leader or serving state changed.
     ///
     /// # Panics
-    /// In a region of one node.
+    /// Panics in a single-node region.
     pub fn update(&self, partition: PartitionId, change: impl FnOnce(&mut GroupView)) {
         let mut groups = self.lock().expect("a single-node region has no groups");
         let group = &mut groups[usize::from(partition.0)];
@@ -329,11 +350,11 @@ impl GroupTable {
         }
     }
 
-    /// Waits until a group is as wanted; the caller bounds the time.
+    /// Waits until `found` returns `Some` for the partition's group. The caller sets the timeout.
     pub async fn wait_until<T>(&self, partition: PartitionId, found: impl Fn(&GroupView) -> Option<T>) -> T {
         loop {
             let mut changed = std::pin::pin!(self.changed.notified());
-            // Before the look: a change after it is not missed.
+            // Register before checking, so that a concurrent change is not missed.
             changed.as_mut().enable();
             if let Some(found) = found(&self.view(partition)) {
                 return found;
@@ -413,7 +434,7 @@ mod tests {
         let except = BTreeSet::from([PartitionId(0)]);
         let through = Hlc(8);
         assert_eq!(table.promise(Hlc(9)), Promised { through, except });
-        // Not more than is wanted, which both have stored.
+        // The result is capped at the target, which both groups have stored.
         let wanted = Hlc(4);
         let all = Promised {
             through: wanted,

@@ -1,4 +1,5 @@
-//! Whether this region is the home of a namespace, and what is under way that relies on that.
+//! Checks whether this region is a namespace's home region, and tracks in-flight work that depends
+//! on it.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -13,7 +14,8 @@ use crate::model::mutation::{self, Mutation};
 use crate::model::partition_set::PartitionScope;
 use crate::model::placement::SYSTEM_PARTITION;
 
-/// What stands in the way of being the home of a namespace. Whoever has named that knows it by a name of his own.
+/// Reason why this region cannot act as a namespace's home region. Messages omit the namespace,
+/// because the client may refer to it by a different name.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum NotHome {
     #[error(
@@ -23,7 +25,7 @@ pub enum NotHome {
     None,
     #[error("the home region of the namespace is {0}")]
     Elsewhere(RegionId),
-    /// This region takes over and does not have everything yet.
+    /// This region is taking over as the home region but has not caught up yet.
     #[error("{home} is taking over as the home region of the namespace and {waits_for}: try again")]
     TakingOver { home: RegionId, waits_for: String },
     /// This region is the home, but may be missing writes that it lost in a rollback.
@@ -40,36 +42,38 @@ impl NotHome {
     }
 }
 
-/// What is under way that relies on this region being the home of a namespace.
+/// In-flight work that depends on this region being a namespace's home region.
 #[derive(Debug, Default)]
 pub struct Homes {
-    /// Requests, where this node has its region to itself.
+    /// In-flight requests per namespace, in a single-node region.
     requests: Mutex<BTreeMap<Namespace, Arc<()>>>,
-    /// Writes of partitions that this node leads among several.
+    /// In-flight writes to the partitions that this node leads, in a multi-node region.
     writes: Mutex<HomeWrites>,
 }
 
 impl Homes {
-    /// One more. Only for namespaces whose home this region is, so that there are not more of them than configured ones.
+    /// Registers an in-flight request until the returned guard is dropped. Call this only for
+    /// namespaces homed in this region, which bounds the map by the number of configured
+    /// namespaces.
     pub(crate) fn enter(&self, namespace: &Namespace) -> Arc<()> {
         Arc::clone(self.requests.lock().entry(namespace.clone()).or_default())
     }
 
     pub(crate) fn is_idle(&self, namespace: &Namespace) -> bool {
-        // One is the map's own.
+        // The map itself holds one reference.
         self.requests
             .lock()
             .get(namespace)
             .is_none_or(|guard| Arc::strong_count(guard) == 1)
     }
 
-    /// See [`HomeWrites::begin`]; it ends when what is returned is dropped.
+    /// Registers an in-flight write until the returned guard is dropped. See [`HomeWrites::begin`].
     pub(crate) fn begin_write(&self, partition: PartitionId, epoch: Epoch) -> WriteUnderWay<'_> {
         let write = self.writes.lock().begin(partition, epoch);
         WriteUnderWay { homes: self, write }
     }
 
-    /// Waits until the writes of a partition in an epoch have ended that have begun before this was called.
+    /// Waits for all writes in the partition and epoch that started before this call.
     pub(crate) async fn wait_for_writes(&self, partition: PartitionId, epoch: Epoch) {
         let mark = self.writes.lock().mark();
         while self.writes.lock().is_under_way(partition, epoch, mark) {
@@ -78,10 +82,10 @@ impl Homes {
     }
 }
 
-/// How often a hand-over looks whether everything has ended.
+/// Interval at which a handover checks whether in-flight work has drained.
 pub(crate) const DRAIN_POLL: Duration = Duration::from_millis(5);
 
-/// A write that counts as under way.
+/// Guard that marks a write as in flight.
 #[derive(Debug)]
 pub(crate) struct WriteUnderWay<'a> {
     pub(crate) homes: &'a Homes,
@@ -94,7 +98,8 @@ impl Drop for WriteUnderWay<'_> {
     }
 }
 
-/// Whether this region is the home of a namespace, as far as this node knows, and has what it needs in order to act as such.
+/// Checks that this region is the namespace's home region according to this node, and that it has
+/// all the writes it needs for that role.
 pub(crate) fn check_home(
     context: &NodeContext,
     namespace: &Namespace,
@@ -126,7 +131,8 @@ pub(crate) fn check_home(
         );
         return Err(NotHome::TakingOver { home, waits_for });
     };
-    // What this node does not hold is asked of one that does, which looks at its own.
+    // Requests for partitions that this node does not hold are forwarded to a node that checks its
+    // own replica.
     let mut needed = needs
         .iter()
         .filter(|(partition, _)| scope.includes(*partition) && context.groups.holds(*partition));

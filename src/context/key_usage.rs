@@ -19,35 +19,35 @@ use crate::model::rate_limit::{RateLimit, take_token};
 use crate::model::tick::Tick;
 use crate::ports::clock::Clock as _;
 
-/// What the requests use that are made with one key, or all that are made without.
+/// Admission control state for one access key, one tenant, or all anonymous clients together.
 #[derive(Debug, Default)]
 pub struct KeyUsage {
-    /// The key, or the tenant, as the log names it; none of those who show none.
+    /// Name of the key or tenant in log messages. `None` for anonymous clients.
     key: Option<String>,
-    /// Of a key that is a tenant's.
+    /// Tenant-wide accounting, if the key belongs to a tenant.
     tenant: Option<Arc<TenantUsage>>,
-    /// When the bucket of the limit is full again: see [`RateLimit::take`].
+    /// Time at which the token bucket is full again. See [`RateLimit::take`].
     full_at: AtomicU64,
     /// The pool share that requests count against. All keys of a tenant have the same one.
     share: Option<Arc<Share>>,
-    /// Before that the log hears of no other refusal.
+    /// Further rejections are not logged until this time.
     silent_until_ms: AtomicU64,
 }
 
-/// What all keys of a tenant use together.
+/// Admission control state shared by all access keys of a tenant.
 #[derive(Debug)]
 pub struct TenantUsage {
-    /// What stands for all that it has. There is its limit.
+    /// The tenant-wide namespace, whose configuration holds the tenant's rate limit.
     all: Namespace,
     usage: KeyUsage,
-    /// When the buckets of what the audit log has of its admins are full again: of what they read, and of what they change.
+    /// Token buckets for audited admin requests, as the times at which they are full again. Index 0
+    /// is for reads, index 1 for changes.
     audited: [AtomicU64; 2],
     /// Held from the check of [`limits::TENANT_KEYS_MAX`] until the new key is stored.
     pub(crate) key_creation: Mutex<()>,
 }
 
 impl TenantUsage {
-    /// Of a tenant whose keys nobody has used yet.
     pub fn new(tenant: Tenant) -> Self {
         let all = Namespace::all_of(tenant);
         let usage = KeyUsage {
@@ -63,10 +63,11 @@ impl TenantUsage {
         }
     }
 
-    /// Counts what one of its admins changes or reads, which the audit log keeps for long.
+    /// Rate-limits an audited read or change by a tenant admin, because the audit log retains these
+    /// entries for a long time.
     ///
     /// # Errors
-    /// Where it is more than the log takes.
+    /// Fails if the tenant has exceeded its rate of audited requests.
     pub fn count_audited(&self, context: &NodeContext, is_change: bool) -> Result<(), TooManyRequests> {
         let now = context.clock.tick();
         let interval = limits::TENANT_CHANGE_INTERVAL_MS * 1_000_000;
@@ -91,7 +92,8 @@ impl TenantUsage {
     }
 }
 
-/// Takes a token from the bucket that is full again then; how long to wait where there is none.
+/// Atomically takes a token from the bucket `full_at`. Returns the time to wait if the bucket is
+/// empty.
 fn count(full_at: &AtomicU64, take: impl Fn(u64) -> (u64, Option<Duration>)) -> Option<Duration> {
     let mut wait = None;
     let counted = |before| {
@@ -103,23 +105,23 @@ fn count(full_at: &AtomicU64, take: impl Fn(u64) -> (u64, Option<Duration>)) -> 
     wait
 }
 
-/// In seconds. Earlier it would be refused again.
+/// Rounds a wait up to whole seconds, because an earlier retry would be rejected again.
 fn rounded_up(wait: Duration) -> u64 {
     wait.as_secs() + u64::from(wait.subsec_nanos() > 0)
 }
 
-/// Somebody has asked more often than they may; nothing was done.
+/// A request exceeded a rate limit and was not executed.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{detail}")]
 pub struct TooManyRequests {
-    /// Who may ask how often, and what to do.
+    /// Description of the limit, with advice for the client.
     pub detail: String,
-    /// When the next request may come.
+    /// Time to wait before the next request.
     pub retry_after_seconds: u64,
 }
 
 impl KeyUsage {
-    /// Of a key that nobody has used yet.
+    /// Creates the accounting for an access key.
     pub fn of_key(id: AccessKeyId, name: &str, tenant: Option<Arc<TenantUsage>>) -> Self {
         let share = match &tenant {
             Some(tenant) => tenant.usage.share.clone(),
@@ -147,12 +149,13 @@ impl KeyUsage {
         self.share.as_ref()
     }
 
-    /// What is used with all keys of its tenant; none of a key of the cluster.
+    /// Returns the tenant-wide accounting, or `None` if the key does not belong to a tenant.
     pub fn tenant(&self) -> Option<&Arc<TenantUsage>> {
         self.tenant.as_ref()
     }
 
-    /// Whether the log is to hear of a refusal: metrics do not say whose requests they were.
+    /// Returns whether to log a rejection now, and if so starts a new suppression interval.
+    /// Rejections are logged because metrics do not identify the key.
     fn is_news(&self, now: Tick) -> bool {
         let now_ms = now.as_micros() / 1000;
         let next = |until_ms| (now_ms >= until_ms).then_some(now_ms + limits::REFUSED_KEY_LOG_INTERVAL_MS);
@@ -161,7 +164,8 @@ impl KeyUsage {
             .is_ok()
     }
 
-    /// Counts a request against a limit. `whose` are those who share it, and what they can do.
+    /// Counts a request against `limit`. The tuple supplies the subject and the advice for the
+    /// error message.
     fn count(
         &self,
         context: &NodeContext,
@@ -202,11 +206,11 @@ impl KeyUsage {
     }
 }
 
-/// Counts a request of who may ask only so often: against the limit of their key, and against that of its tenant. As soon as it is known who it
-/// is, and before anything is read.
+/// Counts a request against the rate limits of its access key and its tenant. Call this right after
+/// authentication, before reading anything.
 ///
 /// # Errors
-/// Where it is one too many.
+/// Fails if the request exceeds either limit.
 pub fn count_request(
     context: &NodeContext,
     limit: Option<RateLimit>,
@@ -217,7 +221,8 @@ pub fn count_request(
         None => ("all anonymous clients together", "use an access key"),
     };
     usage.count(context, limit, whose)?;
-    // Behind that of the key: what is refused there takes nothing from the others.
+    // The tenant limit comes second, so that requests rejected by the key limit do not consume
+    // tokens shared with other keys.
     let Some(tenant) = &usage.tenant else {
         return Ok(());
     };

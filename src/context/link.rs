@@ -1,5 +1,7 @@
-//! What the link to one node shows to others: its connections, its errors, what the node has durably applied, when it was
-//! heard. What is true of the node's region is asked of [`PeerRegion`](crate::context::peer_region::PeerRegion).
+//! Shared state of the link to one remote node: connections, errors, watermarks and liveness.
+//!
+//! For the state of the node's region as a whole, see
+//! [`PeerRegion`](crate::context::peer_region::PeerRegion).
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -19,32 +21,34 @@ use crate::model::vector::VersionVector;
 use crate::ports::link::{CloseCode, Connection, DialTarget, Traffic};
 use crate::wire::messages::Ping;
 
-/// How long a link stays quarantined after the last stamp that was refused: the sender tries again each second.
+/// How long a link stays quarantined after the last rejected timestamp. The sender retries every
+/// second.
 pub(crate) const QUARANTINE: Duration = Duration::from_secs(3);
 
 const OTHER_AUTH_KEY: &str = "the peer's auth.key differs from this node's, so access keys created on one node may not \
      work on the other: copy the same file to all nodes and run `atoll config reload`";
 
-/// Changes of a batch: a full one has 100 by default, and one commit more than that.
+/// Histogram bounds for changes per batch. By default a batch is full at 100 changes, which its
+/// last commit may exceed.
 const CHANGES: [u64; 11] = powers(1, 2);
-/// Bytes of a batch: up to a frame.
+/// Histogram bounds for bytes per batch, up to the frame size.
 const BYTES: [u64; 10] = powers(256, 4);
 
-/// What the links to all nodes of a region share.
+/// State shared by the links to all nodes of a remote region.
 #[derive(Default)]
 pub struct RegionLink {
-    /// An operator of this region has paused them.
+    /// Whether an operator has paused the links from the local side.
     pub(super) is_paused: AtomicBool,
     pub(super) shipped: Shipped,
 }
 
-/// The batches that were sent to a region.
+/// Statistics on the batches shipped to a region.
 pub struct Shipped {
-    /// Changes in each.
+    /// Changes per batch.
     pub changes: Histogram,
-    /// Bytes of each as it was sent.
+    /// Bytes per batch on the wire.
     pub bytes: Histogram,
-    /// Bytes of all before compression.
+    /// Total bytes before compression.
     pub plain_bytes: Counter,
 }
 
@@ -59,7 +63,7 @@ impl Default for Shipped {
 }
 
 impl Shipped {
-    /// A batch was sent.
+    /// Records a shipped batch.
     pub(crate) fn note(&self, changes: u64, plain_bytes: u64, bytes: u64) {
         self.changes.note(changes);
         self.bytes.note(bytes);
@@ -67,7 +71,7 @@ impl Shipped {
     }
 }
 
-/// Stamps are refused, here or there.
+/// A period during which one end of the link rejects the other end's timestamps.
 struct Quarantine {
     until: Tick,
     reason: String,
@@ -80,57 +84,58 @@ struct Inner {
     next_inbound_id: u64,
     last_error: Option<String>,
     quarantine: Option<Quarantine>,
-    /// The shipper has found that the log lacks what it should ship next.
+    /// Whether the shipper found that the next entries to ship are no longer in the log.
     needs_resync: bool,
     watermarks: Vec<VersionVector>,
-    /// What the node leads in its region, as it has told last.
+    /// The partitions that the peer last reported leading in its region.
     leads: Arc<Leads>,
-    /// The incarnation under which its region makes changes, as it has told last.
+    /// The incarnation under which the peer's region writes, as last reported.
     name: Option<Incarnation>,
-    /// Its `auth.key` is not that of this node.
+    /// Whether the peer's `auth.key` differs from the local one.
     has_other_auth_key: bool,
-    /// The last moment that the node has told of itself.
+    /// The last ping received from the peer.
     heard_ping: Option<Ping>,
-    /// When its last word came in.
+    /// Arrival time of the peer's last message.
     heard_at: Option<Tick>,
     suspicion: Suspicion,
     clock: ClockOffsets,
     certificate_expires: Option<SystemTime>,
-    /// What connections have carried that are gone.
+    /// Total traffic of closed connections.
     past_traffic: Traffic,
-    /// Partitions whose digests differed from the node's when they were compared last.
+    /// Partitions whose digests differed from the peer's in the last comparison.
     differing: BTreeSet<PartitionId>,
 }
 
-/// What a link is like at a moment.
+/// A snapshot of a link's state.
 #[derive(Debug, Clone)]
 pub struct LinkView {
-    /// Stamps are refused, here or there, until then; none when they are not, or no longer.
+    /// End of the current quarantine for rejected timestamps, if any.
     pub quarantined_until: Option<Tick>,
-    /// Connections stand in both directions.
+    /// Whether connections are established in both directions.
     pub is_up: bool,
-    /// Round-trip time; none while this node has not dialled a connection.
+    /// Round-trip time, or `None` without an outbound connection.
     pub round_trip: Option<Duration>,
-    /// How improbable the node's silence is: 10^-phi; none while it was never heard.
+    /// Phi accrual suspicion level: a gap this long between messages has probability 10^-phi.
+    /// `None` before the first message.
     pub phi: Option<f64>,
-    /// When the node's certificate expires, if it was seen.
+    /// Expiry time of the peer's certificate, if known.
     pub certificate_expires: Option<SystemTime>,
-    /// The last thing that went wrong; while the link is quarantined, why it is.
+    /// The most recent error, or the reason for the quarantine while one is in effect.
     pub last_error: Option<String>,
 }
 
-/// The link to one node.
+/// The link to one node of another region.
 pub struct Link {
     target: DialTarget,
     region: Arc<RegionLink>,
-    /// What the node leads as long as it has not told.
+    /// The partitions that the peer is assumed to lead until it reports otherwise.
     leads_untold: Arc<Leads>,
     inner: Mutex<Inner>,
 }
 
 impl Link {
-    /// A link that was not made yet. The node is expected to send a heartbeat each `heartbeat_ms`, and leads
-    /// `leads_untold` until it tells.
+    /// Creates a disconnected link. The peer is expected to send a heartbeat every `heartbeat_ms`,
+    /// and is assumed to lead `leads_untold` until it reports otherwise.
     pub fn new(
         target: DialTarget,
         partitions: PartitionCount,
@@ -167,27 +172,27 @@ impl Link {
         }
     }
 
-    /// The node that the link leads to.
+    /// Returns the node at the other end of the link.
     pub fn peer(&self) -> PeerNode {
         PeerNode::from(&self.target)
     }
 
-    /// How to reach it.
+    /// Returns the details needed to dial the peer.
     pub fn target(&self) -> &DialTarget {
         &self.target
     }
 
-    /// Whether an operator of this region has paused the links to the node's region.
+    /// Returns whether a local operator has paused the links to the peer's region.
     pub fn is_paused(&self) -> bool {
         self.region.is_paused.load(Ordering::Acquire)
     }
 
-    /// Whether an operator of the node's region has paused the link, as far as the node has told.
+    /// Returns whether the peer has reported that the link is paused on its side.
     pub fn is_paused_by_peer(&self) -> bool {
         self.inner.lock().is_paused_by_peer
     }
 
-    /// Whether connections stand in both directions.
+    /// Returns whether connections are established in both directions.
     pub fn is_up(&self) -> bool {
         self.inner.lock().is_up()
     }
@@ -207,14 +212,14 @@ impl Link {
         }
     }
 
-    /// Takes note of something that went wrong.
+    /// Records the latest error, and whether the peer has paused the link.
     pub fn note_error(&self, error: String, is_paused_by_peer: bool) {
         let mut inner = self.inner.lock();
         inner.last_error = Some(error);
         inner.is_paused_by_peer = is_paused_by_peer;
     }
 
-    /// The connection that this node has dialled is made, or gone.
+    /// Sets or clears the outbound connection. A new connection clears the last error.
     pub fn set_outbound(&self, connection: Option<Arc<dyn Connection>>) {
         let mut inner = self.inner.lock();
         if let Some(connection) = &connection {
@@ -227,15 +232,16 @@ impl Link {
         }
     }
 
-    /// The connection that this node has dialled, for requests.
+    /// Returns the outbound connection, which is used to send requests.
     pub fn outbound(&self) -> Option<Arc<dyn Connection>> {
         self.inner.lock().outbound.clone()
     }
 
-    /// The peer has dialled a connection; none when the link is paused.
+    /// Registers an inbound connection and returns its ID, or `None` if the link is paused.
     pub fn add_inbound(&self, connection: Arc<dyn Connection>) -> Option<u64> {
         let mut inner = self.inner.lock();
-        // Under the lock: whoever pauses sets this first and then closes what is here.
+        // Checked under the lock: pausing sets the flag first and then closes all registered
+        // connections.
         if self.is_paused() {
             return None;
         }
@@ -245,8 +251,10 @@ impl Link {
         Some(id)
     }
 
-    /// A connection that the peer has dialled is gone. With the last one goes what it has told of its leadership: a node that
-    /// never comes back would else lead for ever, should its region begin anew with lower terms. Returns whether that is new.
+    /// Unregisters an inbound connection and returns whether the peer's known leadership changed.
+    ///
+    /// Removing the last connection resets the reported leadership. Otherwise a node that never
+    /// returns would remain the leader forever if its region were rebuilt with lower terms.
     pub fn remove_inbound(&self, id: u64) -> bool {
         let mut inner = self.inner.lock();
         if let Some(place) = inner.inbound.iter().position(|(other, _)| *other == id) {
@@ -260,86 +268,85 @@ impl Link {
         inner.set_leads(Arc::clone(&self.leads_untold))
     }
 
-    /// The node has told what it leads. Returns whether that is new.
+    /// Records the partitions that the peer leads. Returns whether they changed.
     pub fn set_leads(&self, leads: Arc<Leads>) -> bool {
         self.inner.lock().set_leads(leads)
     }
 
-    /// The node has told under which incarnation its region makes changes; none while that is not sure.
+    /// Records the incarnation under which the peer's region writes. `None` means unconfirmed.
     pub fn set_name(&self, name: Option<Incarnation>) {
         self.inner.lock().name = name;
     }
 
-    /// The incarnation under which the node's region makes changes, as far as it has told.
+    /// Returns the incarnation under which the peer's region writes, as last reported.
     pub fn name(&self) -> Option<Incarnation> {
         self.inner.lock().name
     }
 
-    /// The node has told whether it has the `auth.key` of this one.
+    /// Records whether the peer's `auth.key` differs from the local one.
     pub fn set_has_other_auth_key(&self, has_other: bool) {
         self.inner.lock().has_other_auth_key = has_other;
     }
 
-    /// Whether it has another one, as it has told last.
+    /// Returns whether the peer's `auth.key` differs from the local one, as last reported.
     pub fn has_other_auth_key(&self) -> bool {
         self.inner.lock().has_other_auth_key
     }
 
-    /// What the node leads in its region, as far as it has told.
+    /// Returns the partitions that the peer leads in its region, as last reported.
     pub fn leads(&self) -> Arc<Leads> {
         Arc::clone(&self.inner.lock().leads)
     }
 
-    /// Stamps are refused, here or there, until then.
+    /// Quarantines the link until the given time because either end rejected a timestamp.
     pub fn quarantine(&self, until: Tick, error: String) {
         let mut inner = self.inner.lock();
         inner.last_error = Some(error.clone());
         inner.quarantine = Some(Quarantine { until, reason: error });
     }
 
-    /// Whether the link is quarantined.
     pub fn is_quarantined(&self, now: Tick) -> bool {
         self.inner.lock().quarantine(now).is_some()
     }
 
-    /// Whether the log lacks what the node should be shipped next.
+    /// Returns whether the entries that the peer needs next are no longer in the log.
     pub fn needs_resync(&self) -> bool {
         self.inner.lock().needs_resync
     }
 
-    /// Notes whether the log lacks what the node should be shipped next.
+    /// Records whether the entries that the peer needs next are no longer in the log.
     pub fn set_needs_resync(&self, needs_resync: bool) {
         self.inner.lock().needs_resync = needs_resync;
     }
 
-    /// What the node has durably applied.
+    /// Records the version vector that the peer has durably applied for a partition.
     pub fn set_watermark(&self, partition: PartitionId, watermark: &VersionVector) {
         self.inner.lock().watermarks[usize::from(partition.0)].clone_from(watermark);
     }
 
-    /// What the node has durably applied, as far as is known.
+    /// Returns the last known version vector that the peer has durably applied for a partition.
     pub fn watermark(&self, partition: PartitionId) -> VersionVector {
         self.inner.lock().watermarks[usize::from(partition.0)].clone()
     }
 
-    /// The node has told its own time; none when a new connection begins.
+    /// Records the peer's latest ping. Pass `None` when a new connection starts.
     pub fn set_heard_ping(&self, ping: Option<Ping>) {
         self.inner.lock().heard_ping = ping;
     }
 
-    /// The last time that the node has told of itself.
+    /// Returns the last ping received from the peer.
     pub fn heard_ping(&self) -> Option<Ping> {
         self.inner.lock().heard_ping
     }
 
-    /// The node has said something.
+    /// Records the arrival of a message for failure detection.
     pub(crate) fn heard(&self, now: Tick) {
         let mut inner = self.inner.lock();
         inner.heard_at = Some(now);
         inner.suspicion.heard(now);
     }
 
-    /// A heartbeat that was sent at `sent_at` by the peer's clock has come.
+    /// Records a clock offset sample from a heartbeat sent at `sent_at` on the peer's clock.
     pub fn heard_time(&self, sent_at: WallTime, now: Tick) {
         let mut inner = self.inner.lock();
         let round_trip = inner.outbound.as_ref().map(|connection| connection.round_trip());
@@ -349,31 +356,33 @@ impl Link {
             .heard(sent_at, now, u64::try_from(round_trip_ms).unwrap_or(u64::MAX));
     }
 
-    /// How far the peer's clock is ahead of this process's steady time, by its heartbeats.
+    /// Returns how far the peer's clock is ahead of the local monotonic clock, estimated from
+    /// heartbeats.
     pub fn clock_offset_ms(&self) -> Option<i64> {
         self.inner.lock().clock.offset_ms()
     }
 
-    /// This process itself did not run for so long: the peer's silence was none.
+    /// Excludes a pause of the local process from failure detection, so that it does not count
+    /// against the peer.
     pub fn forgive(&self, pause_ms: u64, now: Tick) {
         self.inner.lock().suspicion.forgive(pause_ms, now);
     }
 
-    /// Whether the node was heard of within `silence_ms`.
+    /// Returns whether a message from the peer arrived within the last `silence_ms`.
     pub fn is_heard(&self, now: Tick, silence_ms: u64) -> bool {
-        // `<=`: silence of exactly the limit is still fresh.
+        // The limit is inclusive.
         self.inner
             .lock()
             .heard_at
             .is_some_and(|at| now.millis_since(at) <= silence_ms)
     }
 
-    /// What was shipped to the node's region.
+    /// Returns statistics on the batches shipped to the peer's region.
     pub fn shipped(&self) -> &Shipped {
         &self.region.shipped
     }
 
-    /// What the link has carried since the parts of this node were made.
+    /// Returns the total traffic of all connections since this link was created.
     pub fn traffic(&self) -> Traffic {
         let inner = self.inner.lock();
         let mut traffic = inner.past_traffic;
@@ -384,7 +393,8 @@ impl Link {
         traffic
     }
 
-    /// The digests of a partition were compared with the node's at equal vectors. Returns whether the result is new.
+    /// Records the result of comparing a partition's digest with the peer's at equal version
+    /// vectors. Returns whether the result changed.
     pub fn compared(&self, partition: PartitionId, is_equal: bool) -> bool {
         let mut inner = self.inner.lock();
         if is_equal {
@@ -394,12 +404,12 @@ impl Link {
         }
     }
 
-    /// Partitions whose digests differed from the node's when they were compared last.
+    /// Returns the partitions whose digests differed from the peer's in the last comparison.
     pub fn differing(&self) -> BTreeSet<PartitionId> {
         self.inner.lock().differing.clone()
     }
 
-    /// What the link is like now.
+    /// Returns a snapshot of the link's state.
     pub fn view(&self, now: Tick) -> LinkView {
         let inner = self.inner.lock();
         LinkView {
@@ -425,14 +435,14 @@ impl Inner {
     }
 
     fn quarantine(&self, now: Tick) -> Option<&Quarantine> {
-        // `>`: at the named time it no longer is.
+        // The end time is exclusive.
         self.quarantine
             .as_ref()
             .filter(|quarantine| quarantine.until > now)
     }
 
-    /// Why the link is in its state. A new connection makes up for what ended the last one, and for no quarantine: that
-    /// lasts until its end, and shows its own reason until then.
+    /// Returns the error that explains the link's state. Reconnecting clears a connection error but
+    /// not a quarantine, whose reason takes precedence until it expires.
     fn last_error(&self, now: Tick) -> Option<&str> {
         let quarantine = self.quarantine(now);
         quarantine

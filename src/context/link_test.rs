@@ -1,11 +1,11 @@
-//! What a link shows of itself when several things are true of it.
+//! Tests of the status that a link reports when several conditions apply.
 
 use async_trait::async_trait;
 
 use super::*;
 use crate::ports::link::{LinkError, PeerIdentity, Stream};
 
-/// A connection on which nothing happens.
+/// A stub connection whose stream operations time out.
 struct Quiet(PeerIdentity);
 
 #[async_trait]

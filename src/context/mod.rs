@@ -1,8 +1,10 @@
-//! What the parts of a node share: its identity, ports and settings ([`NodeContext`]), tables of state that one part writes and
-//! others read, the admission of requests, and the errors and views in which all of them speak.
+//! State shared by a node's components: identity, ports and settings ([`NodeContext`]), state
+//! tables that one component writes and others read, admission control, and common error and view
+//! types.
 //!
-//! Starts no task and sends nothing. Where it must call a folder above, it has a small trait for that, such as
-//! [`AnswerPeers`](peer_node::AnswerPeers). Locks are held for a look only, never over an await.
+//! This module spawns no tasks and sends no messages. It calls higher layers through small traits
+//! such as [`AnswerPeers`](peer_node::AnswerPeers). Locks are held briefly and never across an
+//! await.
 
 pub mod access;
 pub mod admissions;

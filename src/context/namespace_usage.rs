@@ -1,6 +1,7 @@
-//! How much namespaces take: in the partitions of which this node has a copy, as of their last entries, and in the whole region.
+//! Storage usage per namespace, for each local replica as of its last entry and for the whole
+//! region.
 //!
-//! Locks are held for a look only, never over an await.
+//! Locks are held briefly and never across an await.
 
 use std::collections::BTreeMap;
 
@@ -55,9 +56,9 @@ impl Totals {
 
 #[derive(Default)]
 struct RegionUsage {
-    /// Of all partitions that are here.
+    /// Totals over the partitions on this node.
     here: Totals,
-    /// Of all that the region has, as other nodes have said; none where all of them are here.
+    /// Region-wide totals gathered from other nodes. `None` if this node holds all partitions.
     gathered: Option<Totals>,
 }
 
@@ -74,7 +75,7 @@ impl UsageTable {
         }
     }
 
-    /// What is in a partition, as of its last entry.
+    /// Locks and returns a partition's usage as of its last entry.
     pub fn partition(&self, partition: PartitionId) -> MutexGuard<'_, NamespaceUsage> {
         self.partitions[usize::from(partition.0)].lock()
     }
@@ -87,7 +88,8 @@ impl UsageTable {
         u64::try_from(total).unwrap_or(u64::MAX)
     }
 
-    /// An entry of a partition is written: so much is there now of namespaces that take another amount than before.
+    /// Updates a partition's usage after an entry is written. `changed` holds the new absolute
+    /// usage of each affected namespace.
     pub fn update(&self, partition: PartitionId, changed: NamespaceUsage) {
         if changed.is_empty() {
             return;
@@ -103,7 +105,7 @@ impl UsageTable {
         }
     }
 
-    /// All of a partition was read from the store.
+    /// Replaces a partition's usage with values loaded from the store.
     pub fn replace(&self, partition: PartitionId, loaded: NamespaceUsage) {
         let known = self.partition(partition).keys().cloned().collect::<Vec<_>>();
         let mut all: NamespaceUsage = known.into_iter().map(|gone| (gone, Usage::default())).collect();
@@ -111,12 +113,13 @@ impl UsageTable {
         self.update(partition, all);
     }
 
-    /// What namespaces take in all partitions that are here. It is known, where [`Self::within`] has to add up.
+    /// Returns the usage over all local partitions. Unlike [`Self::within`], this reads precomputed
+    /// totals.
     pub fn here(&self) -> NamespaceUsage {
         self.region.read().here.usage.clone()
     }
 
-    /// What namespaces take in some partitions that are here; only this one, if one is named.
+    /// Sums the usage over the given local partitions, restricted to the namespace `only` if set.
     pub fn within(
         &self,
         partitions: impl Iterator<Item = PartitionId>,
@@ -136,14 +139,16 @@ impl UsageTable {
         sums
     }
 
-    /// What a namespace takes in the region, as far as this node knows: up to a second ago, where it does not have all partitions.
+    /// Returns a namespace's usage in the region. The value can be up to one second stale if this
+    /// node does not hold all partitions.
     pub fn in_region(&self, namespace: &Namespace) -> Usage {
         let region = self.region.read();
         let sums = region.gathered.as_ref().unwrap_or(&region.here);
         sums.get(namespace)
     }
 
-    /// Whether a namespace has nothing, and its tenant data in as many others as it may.
+    /// Returns whether the namespace is empty and its tenant has already reached a namespace count
+    /// limit.
     pub fn is_one_too_many(&self, namespace: &Namespace, tenant: &Namespace) -> bool {
         let region = self.region.read();
         let sums = region.gathered.as_ref().unwrap_or(&region.here);
@@ -153,14 +158,15 @@ impl UsageTable {
             || (usage == Usage::default() && counts.with_rows >= limits::TENANT_USAGE_ENTRIES_MAX)
     }
 
-    /// Other nodes have said what the region has; none where all of it is here.
+    /// Sets the region-wide usage gathered from other nodes. Pass `None` if this node holds all
+    /// partitions.
     pub fn set_gathered(&self, gathered: Option<NamespaceUsage>) {
         let gathered = gathered.map(Totals::new);
         self.region.write().gathered = gathered;
     }
 }
 
-/// What takes nothing is left out.
+/// Sets a namespace's usage, removing the entry if the usage is zero.
 fn put(known: &mut NamespaceUsage, namespace: Namespace, usage: Usage) {
     if usage == Usage::default() {
         known.remove(&namespace);
@@ -196,7 +202,7 @@ mod tests {
         let in_region = |name: &str| table.in_region(&name.parse().unwrap()).bytes;
         assert_eq!((in_region("shop"), in_region("bank")), (7, 7));
         assert_eq!(table.in_region(&"shop".parse().unwrap()).records, 2);
-        // Some of what was there had not been written.
+        // Reloading discards usage that was never persisted.
         table.replace(P, usage(&[("shop", 2)]));
         assert_eq!((in_region("shop"), in_region("bank")), (3, 0));
         let all = || [P, Q].into_iter();

@@ -1,4 +1,6 @@
-//! How namespaces are configured, as this node knows it. Writes take their policy from here; apply never looks here (design rule 8).
+//! This node's cache of namespace configurations.
+//!
+//! Writes take their conflict policy from the cache. The apply path never reads it (design rule 8).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -24,13 +26,13 @@ use crate::storage::partition::ReadError;
 use crate::wire::codec::DecodeError;
 use crate::wire::namespace::{self, StoredDot, StoredHome, StoredSetting, StoredTakeover};
 
-/// The cache.
+/// In-memory cache of all namespace configurations.
 #[derive(Debug)]
 pub struct NamespaceCatalog {
-    /// Of what was never configured.
+    /// Configuration used for namespaces that were never configured.
     defaults: NamespaceConfiguration,
     configured: RwLock<BTreeMap<Namespace, Configured>>,
-    /// The buckets among them by the names that their tenants have for them, and when each was made.
+    /// Buckets and their creation times, indexed by name without the tenant prefix.
     buckets: RwLock<BTreeMap<Box<str>, BTreeMap<Namespace, WallTime>>>,
     /// Reverse lookup for the tenants and namespaces that have a byte quota, or once had one.
     chunk_owners: RwLock<BTreeMap<ChunkOwner, Namespace>>,
@@ -40,17 +42,18 @@ pub struct NamespaceCatalog {
 
 #[derive(Debug, Default)]
 struct Configured {
-    /// The version of what is said of its home; none if nothing is.
+    /// Version of the home region setting, or `None` if it was never written.
     home_version: Option<Version>,
     configuration: NamespaceConfiguration,
-    /// The one among the documents of a bucket.
+    /// The parsed bucket policy document.
     policy: Option<Policy>,
 }
 
 impl NamespaceCatalog {
     /// Reads all configurations from the store.
     pub fn load(store: &dyn Store) -> Result<Self, ReadError> {
-        // Where a key of a client was changed in two regions at once, both changes count: so it is revoked if one of them says so.
+        // Concurrent changes to an access key are kept as siblings, so a revocation in either
+        // region takes effect.
         let of_keys = Configured {
             home_version: None,
             configuration: NamespaceConfiguration {
@@ -70,19 +73,19 @@ impl NamespaceCatalog {
         Ok(catalog)
     }
 
-    /// A copy of a namespace's configuration; defaults if it has none.
+    /// Returns a clone of a namespace's configuration, or the defaults if it was never configured.
     pub fn get(&self, namespace: &Namespace) -> NamespaceConfiguration {
         self.read(namespace, NamespaceConfiguration::clone)
     }
 
-    /// Reads from a namespace's configuration.
+    /// Calls `read` with a namespace's configuration, under the read lock.
     pub fn read<T>(&self, namespace: &Namespace, read: impl FnOnce(&NamespaceConfiguration) -> T) -> T {
         let configured = self.configured.read();
         let known = configured.get(namespace);
         read(known.map_or(&self.defaults, |known| &known.configuration))
     }
 
-    /// The version of what is said of a namespace's home; none if nothing is.
+    /// Returns the version of a namespace's home region setting, or `None` if it was never written.
     pub fn home_version(&self, namespace: &Namespace) -> Option<Version> {
         let configured = self.configured.read();
         configured.get(namespace).and_then(|known| known.home_version)
@@ -98,12 +101,13 @@ impl NamespaceCatalog {
         })
     }
 
-    /// The policy of a bucket, if it has one.
+    /// Returns the bucket's policy, if any.
     pub fn policy(&self, bucket: &Namespace) -> Option<Policy> {
         self.configured.read().get(bucket)?.policy.clone()
     }
 
-    /// The bucket that has a name in the whole cluster. Of several, which regions can make at the same time, the first.
+    /// Resolves a bucket name across all tenants. If regions concurrently created several buckets
+    /// with the name, the oldest wins.
     pub fn bucket_named(&self, name: &str) -> Option<Namespace> {
         let buckets = self.buckets.read();
         let named = buckets.get(name)?.iter();
@@ -111,7 +115,7 @@ impl NamespaceCatalog {
         first.map(|(bucket, _)| bucket.clone())
     }
 
-    /// Notes that there is a bucket, or none any more.
+    /// Updates the name index for a bucket. `None` means that the bucket was deleted.
     fn note(&self, namespace: &Namespace, bucket: Option<&Bucket>) {
         let mut buckets = self.buckets.write();
         let named = buckets.entry(namespace.plain_name().into()).or_default();
@@ -129,7 +133,7 @@ impl NamespaceCatalog {
         std::mem::take(&mut self.deleted_buckets.write())
     }
 
-    /// The namespaces that have a quota, in order.
+    /// Returns the namespaces that have a quota, sorted by name.
     pub fn quotas(&self) -> Vec<(Namespace, Quota)> {
         let configured = self.configured.read();
         let quotas = configured
@@ -169,7 +173,8 @@ impl NamespaceCatalog {
         self.configured.read().contains_key(namespace)
     }
 
-    /// Whether a tenant may configure a namespace so. It may have only so much of that, since each node has all of it in memory.
+    /// Returns whether the configuration `wanted` fits within the tenant's size limit for settings.
+    /// The limit exists because every node keeps all settings in memory.
     pub fn has_room(&self, namespace: &Namespace, wanted: &NamespaceConfiguration) -> bool {
         let Some(tenant) = namespace.whole_tenant() else {
             return true;
@@ -181,16 +186,16 @@ impl NamespaceCatalog {
         let theirs = theirs.take_while(|(name, _)| tenant.covers(name));
         let all: usize = theirs.map(|(_, known)| size(known)).sum();
         let after = wanted.size_bytes();
-        // `<=`, twice: what takes no more than before always may, and exactly the limit is allowed.
+        // A change that does not increase the size is always allowed. The limit is inclusive.
         after <= before || all - before + after <= limits::TENANT_SETTINGS_BYTES_MAX
     }
 
-    /// The namespaces that were configured.
+    /// Returns all configured namespaces.
     pub fn configured(&self) -> Vec<Namespace> {
         self.configured.read().keys().cloned().collect()
     }
 
-    /// The buckets among them.
+    /// Returns all namespaces that are buckets.
     pub fn buckets(&self) -> Vec<(Namespace, Arc<Bucket>)> {
         let configured = self.configured.read();
         let buckets = configured.iter().filter_map(|(name, known)| {
@@ -259,7 +264,8 @@ impl Catalog for NamespaceCatalog {
     }
 }
 
-/// What the policy of a bucket says. One that cannot be read, since a newer version has taken it, may deny anything.
+/// Parses a bucket's policy. An unparsable policy, such as one accepted by a newer version, could
+/// contain any denial and therefore denies all access.
 fn policy_in(namespace: &Namespace, bucket: &Bucket) -> Option<Policy> {
     let text = bucket.documents.get(bucket::POLICY)?;
     let policy = Policy::of_bucket(text, namespace);
@@ -290,7 +296,7 @@ fn takeover_of(stored: &StoredTakeover) -> Takeover {
     }
 }
 
-/// The stored form of what a configuration says of the home.
+/// Converts a configuration's home region settings to their stored form.
 pub fn stored_home(configuration: &NamespaceConfiguration) -> StoredHome {
     StoredHome {
         home_region: configuration.home_region,

@@ -1,4 +1,5 @@
-//! Chunks that rows have come to refer to, for whoever gets those that this node lacks. Until somebody asks, nothing is kept.
+//! Queue of newly referenced chunks, consumed by the task that fetches missing chunks. Nothing is
+//! queued until the consumer first polls.
 
 use parking_lot::Mutex;
 use tokio::sync::Notify;
@@ -6,25 +7,26 @@ use tokio::sync::Notify;
 use crate::model::limits;
 use crate::model::object::ChunkId;
 
-/// What is new in the index of references.
+/// Additions to the chunk reference index.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum NewReferences {
-    /// To these chunks.
+    /// These chunks have gained a reference.
     To(Vec<ChunkId>),
-    /// More than is kept here: the whole index is to be looked through. So it is the first time, and after rows came by another way.
+    /// The additions are unknown, so the consumer must scan the whole index. Returned on the first
+    /// poll, after an overflow, and after rows changed outside the log.
     Unknown,
 }
 
-/// What has not been asked for yet. One task asks.
+/// Single-consumer queue of new chunk references.
 #[derive(Debug, Default)]
 pub struct ReferenceQueue {
-    /// None as long as nobody has asked.
+    /// `None` until the consumer first polls.
     waiting: Mutex<Option<NewReferences>>,
     changed: Notify,
 }
 
 impl ReferenceQueue {
-    /// Rows are durable that have not referred to these chunks before.
+    /// Queues newly referenced chunks. Call this once the referencing rows are durable.
     pub fn note(&self, chunks: Vec<ChunkId>) {
         if chunks.is_empty() {
             return;
@@ -33,7 +35,7 @@ impl ReferenceQueue {
         let Some(NewReferences::To(known)) = &mut *waiting else {
             return;
         };
-        // `<=`: so many are kept.
+        // The limit is inclusive.
         if known.len() + chunks.len() <= limits::NEW_REFERENCES_MAX {
             known.extend(chunks);
         } else {
@@ -42,7 +44,7 @@ impl ReferenceQueue {
         self.changed.notify_one();
     }
 
-    /// Rows may have changed in another way than by entries.
+    /// Requests a full index scan because rows may have changed outside the log.
     pub fn note_unknown(&self) {
         let mut waiting = self.waiting.lock();
         if waiting.is_some() {
@@ -51,7 +53,7 @@ impl ReferenceQueue {
         }
     }
 
-    /// Waits for what is new since this was called before.
+    /// Waits for references added since the previous call.
     pub async fn next(&self) -> NewReferences {
         loop {
             let next = self.waiting.lock().replace(NewReferences::To(Vec::new()));

@@ -1,4 +1,4 @@
-//! What every actor of a node shares: its identity, its ports, its settings and its tables of state.
+//! State shared by all actors of a node: identity, ports, settings and state tables.
 
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
@@ -52,108 +52,103 @@ use crate::storage::NodeChunks;
 use crate::storage::partition::ReadError;
 use crate::wire::namespace::{Setting, record_of};
 
-/// Heartbeats that may fail to come before a peer counts as silent.
+/// Number of missed heartbeats after which a peer is considered unreachable.
 const SILENCE_INTERVALS: u32 = 5;
 
-/// Who a node is.
+/// Identifies a node within its cluster.
 #[derive(Debug, Clone)]
 pub struct NodeIdentity {
-    /// Its cluster.
     pub cluster: ClusterName,
-    /// Its region.
     pub region: RegionId,
-    /// Itself.
     pub node: NodeId,
-    /// The partitions of the cluster.
+    /// Number of partitions in the cluster.
     pub partitions: PartitionCount,
-    /// The incarnation of its region as its data folder had it at the start: how it introduces itself. Changes are made by
-    /// [`NodeContext::name`].
+    /// The region's incarnation as stored in the data directory at startup, sent in handshakes.
+    /// Writes use [`NodeContext::name`] instead.
     pub incarnation: Incarnation,
 }
 
-/// Shared by all actors of a node.
+/// State shared by all actors of a node.
 pub struct NodeContext {
-    /// Who it is.
     pub identity: NodeIdentity,
-    /// The actor of its region's dots.
+    /// The replica ID in this region's dots.
     pub name: OwnName,
-    /// Where the time comes from.
     pub clock: Arc<ClusterClock>,
-    /// Where jitter comes from.
+    /// Source of randomness for jitter.
     pub entropy: Arc<dyn Entropy>,
-    /// Where work runs that may wait for the disk.
+    /// Runs work that may block on disk I/O.
     pub blocking: BlockingWork,
-    /// Stamps of commits.
+    /// Issues commit timestamps.
     pub hybrid_clock: HybridClock,
-    /// Rows and logs.
+    /// Storage for rows and logs.
     pub store: Arc<dyn Store>,
-    /// The one writer.
+    /// The store's only writer.
     pub committer: Arc<dyn Committer>,
-    /// The bytes of objects.
+    /// Storage for object data.
     pub chunks: NodeChunks,
-    /// How it replicates.
     pub replication: ReplicationOptions,
-    /// The other regions, in the order of the configuration, with the links to their nodes.
+    /// The other regions and the links to their nodes, in configuration order.
     pub peers: Vec<Arc<PeerRegion>>,
-    /// Which links operators have paused.
+    /// Links paused by operators.
     pub pauses: PauseTable,
-    /// How namespaces are configured.
+    /// Cached namespace configurations.
     pub namespaces: NamespaceCatalog,
-    /// Who may use it.
+    /// Access keys and access rules.
     pub access: AccessCatalog,
-    /// Who has asked for what. Without it nothing is logged.
+    /// The audit log, or `None` if auditing is disabled.
     pub audit: Option<Arc<AuditLog>>,
     /// Actors that have failed.
     pub failures: Failures,
-    /// The region's state, and what it is judged by.
+    /// The region's health state and its inputs.
     pub health: HealthMonitor,
-    /// What the partitions show.
+    /// The state published by each partition.
     pub partitions: PartitionTable,
-    /// How much namespaces take.
+    /// Storage usage per namespace.
     pub usage: UsageTable,
-    /// Which requests are worked on.
+    /// Admission control for requests.
     pub admissions: Admissions,
-    /// How often concurrent changes have met.
+    /// Counts of conflicts between concurrent changes.
     pub conflicts: ConflictCounts,
     /// Number of reads that were sent to another replica because a replica failed.
     pub read_failovers: Counter,
-    /// What other nodes have tried that they may not.
+    /// Protocol violations by other nodes.
     pub breaches: Arc<Breaches>,
-    /// Follows requests.
+    /// Records request traces.
     pub tracer: Arc<Tracer>,
-    /// Answers what other nodes ask for clients; set once the node serves. Weak: it holds the node, which holds this.
+    /// Handler for client requests forwarded by other nodes, set once the node is serving. The
+    /// reference is weak because the handler owns the node, which owns this context.
     pub answering: OnceLock<Weak<dyn AnswerPeers>>,
-    /// What is under way that relies on this region being a home.
+    /// In-flight operations that depend on this region being the home region.
     pub homes: Homes,
-    /// Places for fetches of what is missing here.
+    /// Limits concurrent fetches of missing changes.
     pub fetches: Semaphore,
-    /// How far this region is with what no log brings it.
     pub filling: Mutex<FillingProgress>,
     /// Diverged replicas whose rows this node has to merge.
     pub salvage: SalvageRequests,
-    /// How far this node is with reading all its rows again.
     pub scrub: Mutex<ScrubProgress>,
-    /// Somebody wants that at once.
+    /// Notified to start a scrub immediately.
     pub scrub_wanted: Notify,
-    /// A peer has acknowledged something.
+    /// Notified when a peer sends an acknowledgment.
     pub acknowledged: Notify,
-    /// Chunks that rows have come to refer to.
+    /// Newly referenced chunks.
     pub new_references: ReferenceQueue,
     /// State of the early collection of unreferenced chunks.
     pub sweeps: ChunkSweeps,
-    /// Those that it lacks.
+    /// Referenced chunks that are missing on this node.
     pub missing_chunks: Mutex<MissingChunks>,
-    /// What the lifecycle rules of buckets have ended, in the order of [`Ended::ALL`].
+    /// Counts of items expired by bucket lifecycle rules, in the order of [`Ended::ALL`].
     pub ended: [Counter; Ended::ALL.len()],
-    /// Drawn at the start: what others send back of another boot of this node means nothing.
+    /// Random ID chosen at startup, used to ignore values that peers echo from an earlier run of
+    /// this node.
     pub boot_id: u64,
-    /// What is seen of the other nodes of the region.
+    /// Observed state of the other nodes in the region.
     pub nodes: Arc<NodeTable>,
-    /// Who this node is to the groups of the region. None in a region of one node, which has no groups.
+    /// This node's identity in the region's Raft groups. `None` in a single-node region, which has
+    /// no groups.
     pub membership: Option<OwnMembership>,
-    /// Who leads which partition in this region.
+    /// The leader of each partition in this region.
     pub groups: Arc<GroupTable>,
-    /// Entries that a group's log keeps behind what is applied.
+    /// Number of applied entries that each Raft log retains.
     pub raft_entries_kept: u64,
 }
 
@@ -166,39 +161,43 @@ impl std::fmt::Debug for NodeContext {
 }
 
 impl NodeContext {
-    /// After so long without a heartbeat a peer counts as silent: several intervals, so that one late packet is none.
+    /// Returns the time without a heartbeat after which a peer is considered unreachable. It spans
+    /// several intervals to tolerate a late packet.
     pub fn silence_ms(&self) -> u64 {
         let silence = self.replication.heartbeat_interval * SILENCE_INTERVALS;
         u64::try_from(silence.as_millis()).unwrap_or(u64::MAX)
     }
 
-    /// How far this region is with what no log brings it. Held for a look only.
+    /// Locks the resync progress. Hold the guard only briefly.
     pub fn filling(&self) -> MutexGuard<'_, FillingProgress> {
         self.filling.lock()
     }
 
-    /// How far this node is with reading all its rows again. Held for a look only.
+    /// Locks the scrub progress. Hold the guard only briefly.
     pub fn scrub(&self) -> MutexGuard<'_, ScrubProgress> {
         self.scrub.lock()
     }
 
-    /// Which chunks of objects this node lacks. Held for a look only.
+    /// Locks the state of this node's missing chunks. Hold the guard only briefly.
     pub fn missing_chunks(&self) -> MutexGuard<'_, MissingChunks> {
         self.missing_chunks.lock()
     }
 
-    /// Another region.
+    /// Returns the peer region with the given ID.
     pub fn peer(&self, region: &RegionId) -> Option<&Arc<PeerRegion>> {
         self.peers.iter().find(|peer| peer.region() == *region)
     }
 
-    /// The link to a node of another region.
+    /// Returns the link to a node of another region.
     pub fn link(&self, peer: &PeerNode) -> Option<&Arc<Link>> {
         self.peer(&peer.region)?.link(&peer.node)
     }
 
-    /// How many changes a replica has made in a partition, by the word of its own region: nobody else knows better (decision 0034). None where
-    /// that says nothing now, and of earlier incarnations, of whose changes their region may have lost some.
+    /// Returns how many changes a replica has made in a partition according to its own region,
+    /// which is authoritative (decision 0034).
+    ///
+    /// Returns `None` if that region has no current report, and for earlier incarnations, because
+    /// the region may have lost some of their changes.
     pub fn made_by(&self, replica: &ReplicaId, partition: PartitionId) -> Option<Seq> {
         if replica.region != self.identity.region {
             let (now, silence_ms) = (self.clock.tick(), self.silence_ms());
@@ -248,28 +247,30 @@ impl NodeContext {
             && self.is_missing_own_changes(partition)
     }
 
-    /// Shows in the table of partitions whether this node holds one, for those who wait there. After each change of that.
+    /// Publishes in the partition table whether this node holds a partition, and wakes waiters.
+    /// Call this whenever the node gains or loses the partition.
     pub fn show_holding(&self, partition: PartitionId) {
-        // Looked at within: of two changes at once the later one counts.
+        // Read under the view's lock, so that the later of two concurrent changes wins.
         self.partitions.update(partition, |view| {
             view.is_elsewhere = !self.groups.holds(partition);
         });
     }
 
-    /// The partition of the configuration that says which region is the home of a namespace.
+    /// Returns the partition that stores a namespace's home region setting.
     pub fn home_partition(&self, namespace: &Namespace) -> PartitionId {
         let record = record_of(namespace, Setting::Home);
         partition_of(&record.namespace, &record.key, self.identity.partitions)
     }
 
-    /// What forbids a namespace to grow in this region, as far as this node knows: its own quota, that of its whole tenant, or that this has data in
-    /// too many others.
+    /// Returns the exhausted limits that keep a namespace from growing in this region, based on
+    /// this node's usage data: the namespace quota, the tenant quota and the tenant's namespace
+    /// count.
     pub fn used_up(&self, namespace: &Namespace) -> Vec<UsedUp> {
         let tenant = namespace.whole_tenant();
         let holders = std::iter::once(namespace).chain(&tenant);
         let used_up = holders.filter_map(|holder| {
             let quota = self.namespaces.read(holder, |known| known.quota);
-            // Most have none.
+            // Fast path: most namespaces have no quota.
             if quota == Quota::default() {
                 return None;
             }
@@ -290,7 +291,7 @@ impl NodeContext {
         [&self.namespaces, &self.access]
     }
 
-    /// Reads the store's own records again that have changed.
+    /// Reloads changed system records into the catalogs.
     pub fn refresh(&self, records: &[RecordId]) {
         for record in records {
             let catalogs = self.catalogs().into_iter();
@@ -305,7 +306,8 @@ impl NodeContext {
         }
     }
 
-    /// Reads those that a partition has again: of an entry that could not be written nobody knows what is there.
+    /// Reloads all system records of a partition. Needed after a failed write, which leaves the
+    /// stored state unknown.
     pub fn refresh_partition(&self, partition: PartitionId) -> Result<(), ReadError> {
         if partition == SYSTEM_PARTITION {
             for catalog in self.catalogs() {
@@ -316,14 +318,15 @@ impl NodeContext {
         Ok(())
     }
 
-    /// Whether this node can tell which keys of clients count: it has all of them, and has of late what another region has changed, which may
-    /// have revoked some.
+    /// Returns whether this node can validate access keys. It must hold all keys and have recently
+    /// caught up with another region, which may have revoked some.
     pub fn knows_keys(&self) -> bool {
         self.groups.holds(SYSTEM_PARTITION) && self.keys_good_for() != Some(Duration::ZERO)
     }
 
-    /// How long the keys of clients still count if nothing more comes from other regions; none for ever. A link that is up and brings nothing
-    /// is not enough.
+    /// Returns how long access keys remain usable without further updates from other regions, or
+    /// `None` if there is no limit. A link that is up but delivers nothing does not extend this
+    /// time.
     pub fn keys_good_for(&self) -> Option<Duration> {
         let max_age = self.access.rules.max_iam_age;
         if max_age.is_zero() || self.peers.is_empty() {
@@ -332,13 +335,13 @@ impl NodeContext {
         let heard = self.partitions.read(SYSTEM_PARTITION, |view| {
             let peers = self.peers.iter();
             let heard = peers.filter_map(|peer| view.coverage.as_of(peer.region()));
-            // A node that has just started has not heard anybody yet.
+            // Count from startup if no peer has reported yet.
             heard.fold(self.access.begun, Ord::max)
         });
         Some(heard.plus(max_age).after(self.clock.tick()))
     }
 
-    /// The connections to another region, for requests: best first.
+    /// Returns the connections for sending requests to another region, best first.
     pub fn connections(&self, region: &RegionId) -> Vec<Arc<dyn Connection>> {
         let of_peer = |peer: &Arc<PeerRegion>| peer.connections(self.clock.tick(), self.silence_ms());
         self.peer(region).map(of_peer).unwrap_or_default()

@@ -1,8 +1,8 @@
-//! What a node sees of the others of its region: whether they are connected, when they were last heard, what they lead, and
-//! which of this node's heartbeats they have acknowledged.
+//! Observed state of the other nodes in this region: connections, liveness, leadership and
+//! heartbeat acknowledgments.
 //!
-//! Written by the tasks of the connections, read by whoever decides about leaders and leases. A short lock for each node; what is
-//! large is shared, not copied.
+//! Connection tasks write the table, and the election and lease logic reads it. Each node has its
+//! own briefly held lock. Large values are shared rather than cloned.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -23,51 +23,50 @@ use crate::wire::codec::DecodeError;
 use crate::wire::heartbeat::{Acknowledgement, HeartbeatNumber, NodeHeartbeat};
 use crate::wire::messages::Introduction;
 
-/// A heartbeat of this node that another one has acknowledged.
+/// A local heartbeat that another node has acknowledged.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Acknowledged {
-    /// When this node began to send it, by its own clock: not later than anything that the other node has promised.
+    /// Local time just before the heartbeat was sent, and thus a lower bound for the start of the
+    /// lease that the peer granted.
     pub sent_at: Tick,
-    /// What it said.
     pub heartbeat: Arc<NodeHeartbeat>,
-    /// What the other node has promised.
+    /// The peer's lease grant.
     pub acknowledgement: Acknowledgement,
 }
 
 impl Acknowledged {
-    /// Whether the promise is about this node as the leader of a partition in a term.
+    /// Returns whether the lease grant covers this node's leadership of `partition` in `term`.
     pub fn covers(&self, partition: PartitionId, term: Term) -> bool {
         self.heartbeat.leads.get(&partition) == Some(&term)
             && !self.acknowledgement.except.contains(&partition)
     }
 }
 
-/// What is seen of one node.
+/// A snapshot of the observed state of another node.
 #[derive(Debug, Clone, PartialEq)]
 pub struct NodeView {
-    /// Which.
     pub node: NodeId,
-    /// Why there is no connection that this node has dialled; none while there is one.
+    /// The reason why there is no outbound connection, or `None` while connected.
     pub down: Option<Arc<str>>,
-    /// The round-trip time on that connection.
+    /// Round-trip time of the outbound connection.
     pub round_trip: Option<Duration>,
-    /// Whether there is a connection that the other node has dialled.
+    /// Whether there is an inbound connection from the node.
     pub is_accepted: bool,
-    /// The incarnation of its data folder, as it said last; none until it was met.
+    /// Last reported incarnation of the node's data directory. `None` before the first handshake.
     pub incarnation: Option<Incarnation>,
-    /// When its last heartbeat came.
+    /// Arrival time of the node's last heartbeat.
     pub heard_at: Option<Tick>,
-    /// How improbable its silence is: one like this or longer has the probability 10^-phi. None until it was heard.
+    /// Phi accrual suspicion level: a heartbeat gap at least this long has probability 10^-phi.
+    /// `None` before the first heartbeat.
     pub phi: Option<f64>,
-    /// Its last heartbeat.
     pub said: Option<Arc<NodeHeartbeat>>,
-    /// How far its clock is ahead of this process's steady time, in milliseconds, by its last heartbeats.
+    /// How far the node's clock is ahead of the local monotonic clock, estimated from recent
+    /// heartbeats.
     pub clock_offset_ms: Option<i64>,
-    /// The newest heartbeat of this node that it has acknowledged.
+    /// The latest local heartbeat that the node has acknowledged.
     pub acknowledged: Option<Arc<Acknowledged>>,
 }
 
-/// A connection that another node has dialled.
 struct Accepted {
     number: u64,
     connection: Arc<dyn Connection>,
@@ -84,9 +83,10 @@ struct Inner {
     suspicion: Suspicion,
     said: Option<Arc<NodeHeartbeat>>,
     clock: ClockOffsets,
-    /// The number of the last heartbeat that was sent on the present connection.
+    /// Number of the last heartbeat sent on the current connection.
     sent: HeartbeatNumber,
-    /// Heartbeats sent on the present connection, oldest first, at most [`limits::HEARTBEATS_UNACKNOWLEDGED_MAX`].
+    /// Unacknowledged heartbeats on the current connection, oldest first. Holds at most
+    /// [`limits::HEARTBEATS_UNACKNOWLEDGED_MAX`].
     unacknowledged: VecDeque<(Tick, Arc<NodeHeartbeat>)>,
     acknowledged: Option<Arc<Acknowledged>>,
 }
@@ -113,7 +113,7 @@ impl Inner {
     fn meet(&mut self, theirs: &Introduction) {
         let incarnation = Some(theirs.incarnation);
         if self.incarnation != incarnation {
-            // Another disk: it has promised nothing.
+            // A node with a new data directory is not bound by earlier lease grants.
             self.acknowledged = None;
         }
         self.incarnation = incarnation;
@@ -135,15 +135,15 @@ impl Inner {
     }
 }
 
-/// What this node sees of all others of its region.
+/// Observed state of all other nodes in this region.
 pub struct NodeTable {
     nodes: BTreeMap<NodeId, Mutex<Inner>>,
-    /// See [`Self::alive`].
+    /// Cached number of live nodes, returned by [`Self::alive`].
     alive: AtomicU64,
 }
 
 impl NodeTable {
-    /// A table for these nodes, of which nothing is known yet.
+    /// Creates a table in which all the given nodes are disconnected.
     pub fn new(nodes: impl IntoIterator<Item = NodeId>) -> Self {
         let nodes = nodes.into_iter().map(|node| (node, Mutex::new(Inner::new())));
         let nodes: BTreeMap<_, _> = nodes.collect();
@@ -153,55 +153,63 @@ impl NodeTable {
         }
     }
 
-    /// How many nodes of the region are alive, this one among them: all until somebody has looked, then those that were heard when that was
-    /// last, at most a second ago. For what is asked with each request.
+    /// Returns the number of live nodes in the region, including this one.
+    ///
+    /// The value is cached for use on every request and is at most one second old. All nodes count
+    /// as live until the first check.
     pub fn alive(&self) -> u64 {
         self.alive.load(Ordering::Relaxed)
     }
 
-    /// Somebody has looked how many others are heard.
+    /// Updates the live node count from the number of other reachable nodes.
     pub(super) fn note_heard(&self, others: usize) {
         self.alive.store(others as u64 + 1, Ordering::Relaxed);
     }
 
-    /// The other nodes of the region, in the order of their names.
+    /// Returns the IDs of the other nodes in the region, sorted.
     pub fn ids(&self) -> impl Iterator<Item = NodeId> + '_ {
         self.nodes.keys().copied()
     }
 
-    /// What is seen of a node; none if the region has no such node.
+    /// Returns a snapshot of a node's state, or `None` if the node is not in the table.
     pub fn view(&self, node: &NodeId, now: Tick) -> Option<NodeView> {
         let inner = self.lock(node)?;
         Some(inner.view(*node, now))
     }
 
-    /// What is seen of all nodes, in the order of their names.
+    /// Returns snapshots of all other nodes, sorted by ID.
     pub fn views(&self, now: Tick) -> Vec<NodeView> {
         let views = self.nodes.keys().filter_map(|node| self.view(node, now));
         views.collect()
     }
 
-    /// The newest heartbeat of this node that another one has acknowledged, for leases: cheaper than a view.
+    /// Returns the latest local heartbeat that `member` has acknowledged. Lease checks use this
+    /// because it is cheaper than a full view.
     pub fn acknowledged_by(&self, member: &MemberId) -> Option<Arc<Acknowledged>> {
         let inner = self.lock(&member.node)?;
         let is_member = inner.incarnation == Some(member.incarnation);
         inner.acknowledged.clone().filter(|_| is_member)
     }
 
-    /// The incarnation of a node's data folder, as it said last; none until it was met.
+    /// Returns the last reported incarnation of a node's data directory, or `None` before the first
+    /// handshake.
     pub fn incarnation(&self, node: &NodeId) -> Option<Incarnation> {
         self.lock(node)?.incarnation
     }
 
-    /// This process itself did not run for so long until `now`: the silence of others was none.
+    /// Excludes a pause of the local process that ended at `now` from failure detection, so that it
+    /// does not count against other nodes.
     pub fn forgive(&self, pause_ms: u64, now: Tick) {
         for node in self.nodes.keys() {
             self.update(node, |inner| inner.suspicion.forgive(pause_ms, now));
         }
     }
 
-    /// A connection was dialled. Its heartbeats are numbered anew, and those of the one before are not acknowledged
-    /// any more; what was acknowledged keeps its worth, since it is bound to time and not to a connection.
+    /// Registers a new outbound connection.
+    ///
+    /// Heartbeat numbering restarts, and heartbeats from the previous connection can no longer be
+    /// acknowledged. Existing acknowledgments remain valid because leases are tied to time, not to
+    /// a connection.
     pub(crate) fn dialled(&self, theirs: &Introduction, connection: Arc<dyn Connection>) {
         self.update(&theirs.node, |inner| {
             inner.down = None;
@@ -213,13 +221,14 @@ impl NodeTable {
         });
     }
 
-    /// The number of the connection to a node that this one has dialled, since it was started; none while there is none.
+    /// Returns the sequence number of the current outbound connection to a node, counted since
+    /// startup, or `None` while disconnected.
     pub fn dialled_number(&self, node: &NodeId) -> Option<u64> {
         let inner = self.lock(node)?;
         inner.dialled.as_ref().map(|_| inner.dialled_count)
     }
 
-    /// There is no connection that this node has dialled.
+    /// Records that the outbound connection to a node is down.
     pub(crate) fn not_dialled(&self, node: &NodeId, why: &str) {
         self.update(node, |inner| {
             inner.down = Some(Arc::from(why));
@@ -227,10 +236,10 @@ impl NodeTable {
         });
     }
 
-    /// Another node has dialled a connection; its number, to take it off again.
+    /// Registers an inbound connection and returns the number with which to unregister it.
     ///
-    /// One that it has dialled before is closed: it needs one only, and has given that one up or does not know yet that it
-    /// is gone.
+    /// Closes any previous inbound connection from that node. A peer needs only one, so the old
+    /// connection is abandoned or dead.
     pub(crate) fn accepted(&self, theirs: &Introduction, connection: Arc<dyn Connection>) -> u64 {
         let (mut replaced, mut number) = (None, 0);
         self.update(&theirs.node, |inner| {
@@ -246,10 +255,10 @@ impl NodeTable {
         number
     }
 
-    /// A connection that another node has dialled is gone.
+    /// Unregisters a closed inbound connection.
     pub(crate) fn not_accepted(&self, node: &NodeId, number: u64) {
         self.update(node, |inner| {
-            // Unless a newer one is there.
+            // A newer connection may already have replaced this one.
             if inner
                 .accepted
                 .as_ref()
@@ -260,14 +269,14 @@ impl NodeTable {
         });
     }
 
-    /// The number of the next heartbeat on the present connection.
+    /// Returns the number of the next heartbeat on the current connection.
     pub(crate) fn next_number(&self, node: &NodeId) -> HeartbeatNumber {
         let sent = self.lock(node).map(|inner| inner.sent);
         sent.unwrap_or_default().next()
     }
 
-    /// A heartbeat is about to be sent: before it is, so that whatever holds it up makes its acknowledgement worth less,
-    /// never more.
+    /// Records an outgoing heartbeat. Call this before sending, so that a delay can only shorten
+    /// the resulting lease.
     pub(crate) fn sending(&self, node: &NodeId, sent_at: Tick, heartbeat: Arc<NodeHeartbeat>) {
         if let Some(mut inner) = self.lock(node) {
             inner.sent = heartbeat.number;
@@ -278,10 +287,10 @@ impl NodeTable {
         }
     }
 
-    /// A heartbeat was acknowledged.
+    /// Records the acknowledgment of a heartbeat.
     ///
     /// # Errors
-    /// When it was never sent on this connection.
+    /// Fails if the heartbeat was never sent on the current connection.
     pub(crate) fn acknowledge(
         &self,
         node: &NodeId,
@@ -290,12 +299,12 @@ impl NodeTable {
         let number = acknowledgement.number;
         let mut is_sent = true;
         self.update(node, |inner| {
-            // `<=`: the last one may well be acknowledged. Zero names none.
+            // Valid numbers range from 1 up to and including the last one sent.
             is_sent = number > HeartbeatNumber::default() && number <= inner.sent;
             if !is_sent {
                 return;
             }
-            // Those before it were not acknowledged, or are worth less: they go.
+            // Drop earlier heartbeats, which this acknowledgment supersedes.
             while let Some((sent_at, heartbeat)) = inner
                 .unacknowledged
                 .pop_front_if(|(_, heartbeat)| heartbeat.number <= number)
@@ -316,7 +325,7 @@ impl NodeTable {
         Ok(())
     }
 
-    /// A heartbeat has come.
+    /// Records a heartbeat received from a node.
     pub(crate) fn heard(&self, node: &NodeId, now: Tick, heartbeat: Arc<NodeHeartbeat>) {
         self.update(node, |inner| {
             let accepted = inner.accepted.as_ref();

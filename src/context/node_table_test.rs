@@ -1,4 +1,4 @@
-//! What counts as acknowledged and since when, and what silence looks like.
+//! Tests of heartbeat acknowledgements and failure detection.
 
 use std::time::Duration;
 
@@ -16,7 +16,7 @@ fn member() -> MemberId {
     introduction("n2").member()
 }
 
-/// A connection that only remembers why it was closed.
+/// A stub connection that records its close reason.
 struct Silent {
     peer: PeerIdentity,
     closed: Mutex<Option<String>>,
@@ -93,7 +93,7 @@ fn acknowledgement(number: u64) -> Acknowledgement {
     }
 }
 
-/// When the newest acknowledged heartbeat was sent.
+/// Returns the send time of the newest acknowledged heartbeat.
 fn acknowledged_at(table: &NodeTable) -> Option<Tick> {
     table
         .acknowledged_by(&member())
@@ -110,7 +110,7 @@ fn an_acknowledgement_counts_from_when_its_heartbeat_was_sent() {
     assert_eq!(acknowledged_at(&table), None);
     table.acknowledge(&node(), &acknowledgement(2)).unwrap();
     assert_eq!(acknowledged_at(&table), Some(at(200)));
-    // An older one says nothing new, and takes nothing back.
+    // An older acknowledgement is ignored.
     table.acknowledge(&node(), &acknowledgement(1)).unwrap();
     assert_eq!(acknowledged_at(&table), Some(at(200)));
     table.acknowledge(&node(), &acknowledgement(3)).unwrap();
@@ -148,7 +148,7 @@ fn an_acknowledgement_of_what_was_never_sent_is_refused() {
     assert!(table.acknowledge(&node(), &acknowledgement(0)).is_err());
     assert_eq!(acknowledged_at(&table), None);
     table.acknowledge(&node(), &acknowledgement(1)).unwrap();
-    // A new connection counts from 1 again; what was acknowledged on the old one still holds.
+    // Numbering restarts at 1 on a new connection. Earlier acknowledgements remain valid.
     table.dialled(&introduction("n2"), silent());
     assert!(table.acknowledge(&node(), &acknowledgement(1)).is_err());
     assert_eq!(acknowledged_at(&table), Some(at(1)));

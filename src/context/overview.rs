@@ -1,4 +1,5 @@
-//! What a node sees of the nodes and groups of its region, for `status`, health and metrics. Decides nothing.
+//! A read-only summary of the region's nodes and Raft groups, for `status`, health checks and
+//! metrics.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -8,37 +9,38 @@ use crate::context::node::NodeContext;
 use crate::model::ids::{NodeId, PartitionId};
 use crate::ports::clock::Clock as _;
 
-/// Says what whoever runs the groups knows beside who leads them.
+/// Exposes lease and failure detector state from the component that runs the Raft groups.
 pub trait GroupJudge: Send + Sync {
-    /// Whether this node has a lease of a partition: it has led without a break until now.
+    /// Returns whether this node holds a partition's lease, which proves that it has been the
+    /// leader without interruption.
     fn holds_lease(&self, partition: PartitionId) -> bool;
 
-    /// Whom this node does not hear.
+    /// Returns the nodes that are unreachable from this node, and the affected partitions.
     fn silence(&self) -> Silence;
 }
 
-/// The nodes that are not heard, and what comes of it.
+/// Unreachable nodes and the partitions that have lost quorum as a result.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Silence {
-    /// The nodes that are suspected to be gone.
+    /// Nodes suspected to have failed.
     pub suspected: BTreeSet<NodeId>,
-    /// The partitions of whose voters too few are heard to agree on anything.
+    /// Partitions with too few reachable voters for a quorum.
     pub without_majority: BTreeSet<PartitionId>,
 }
 
-/// How a node stands to the one that looks.
+/// Reachability of a node from the observing node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum NodeReach {
-    /// It is heard, or is the one that looks.
+    /// The node is reachable, or is the observing node.
     Up,
-    /// It was not heard for so long that others lead what it has led.
+    /// The node has been unreachable long enough for its partitions to fail over.
     Suspected,
-    /// It was not heard yet since this node was started.
+    /// No heartbeat has arrived from the node since the observing node started.
     Unknown,
 }
 
 impl NodeReach {
-    /// The name in answers.
+    /// Returns the name used in API responses.
     pub fn name(self) -> &'static str {
         match self {
             Self::Up => "up",
@@ -48,44 +50,41 @@ impl NodeReach {
     }
 }
 
-/// A node of the region, as the one that looks sees it.
+/// Status of a node as observed by a node in the same region.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct RegionNodeStatus {
-    /// Which.
     pub node: NodeId,
-    /// Whether it is heard.
     pub reach: NodeReach,
-    /// How long it was not heard; 0 of itself, none if it never was.
+    /// Time since the last heartbeat. 0 for the observing node, `None` if no heartbeat has arrived.
     pub silent_ms: Option<u64>,
-    /// The partitions that it leads, as far as is known.
+    /// Number of partitions that the node is known to lead.
     pub partitions_led: usize,
-    /// Round-trip time; none of itself, and while there is no connection.
+    /// Round-trip time. `None` for the observing node and while disconnected.
     pub rtt_ms: Option<f64>,
-    /// Why there is no connection to it.
+    /// The reason why there is no connection to the node.
     pub last_error: Option<String>,
 }
 
-/// Partitions that nobody leads, for one reason.
+/// Partitions that have no leader for the same reason.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Leaderless {
-    /// Why.
     pub reason: String,
-    /// Which, in order.
+    /// The affected partitions, sorted.
     pub partitions: Vec<PartitionId>,
 }
 
-/// A region as one of its nodes sees it.
+/// A region's state as observed by one of its nodes.
 #[derive(Debug, Clone, PartialEq)]
 pub struct RegionOverview {
-    /// All its nodes, by name.
+    /// All nodes in the region, sorted by ID.
     pub nodes: Vec<RegionNodeStatus>,
-    /// What nobody leads; empty when all is well.
+    /// Partitions without a leader. Empty in a healthy region.
     pub leaderless: Vec<Leaderless>,
-    /// The nodes that are not heard, and the partitions that cannot agree without them.
+    /// Unreachable nodes and the partitions that have no quorum without them.
     pub silence: Silence,
 }
 
-/// Looks at the region of a node.
+/// Builds an overview of the local region.
 pub fn overview(context: &NodeContext) -> RegionOverview {
     let silence = context.groups.silence();
     let mut led: BTreeMap<NodeId, usize> = BTreeMap::new();
@@ -123,7 +122,7 @@ fn why_leaderless(silence: &Silence, partition: PartitionId, leader: Option<Node
     }
 }
 
-/// The names of nodes, for people.
+/// Joins node names for display.
 pub fn names(nodes: &BTreeSet<NodeId>) -> String {
     let names: Vec<String> = nodes.iter().map(ToString::to_string).collect();
     names.join(" and ")
@@ -175,7 +174,7 @@ mod tests {
         let why = |partition, leader: Option<&str>| {
             why_leaderless(&silence, PartitionId(partition), leader.map(node))
         };
-        // Whoever has led it, and be it this node, cannot any more.
+        // Without a quorum no node can lead, not even the local node.
         assert!(why(7, Some("n1")).unwrap().contains("n2 and n3"));
         assert!(why(1, Some("n3")).unwrap().starts_with("previous leader n3"));
         assert!(why(1, None).unwrap().contains("no known leader"));

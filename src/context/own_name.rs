@@ -1,11 +1,11 @@
-//! The name under which this region makes changes, and whether it is known to be safe
-//! ([`naming`](crate::model::replication::naming)).
+//! The replica ID under which this region writes, and whether it has been confirmed as safe to use.
+//! See [`naming`](crate::model::replication::naming).
 
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 
 use crate::model::ids::{Incarnation, RegionId, ReplicaId};
 
-/// The actor of the region's dots.
+/// The replica ID in this region's dots.
 #[derive(Debug)]
 pub struct OwnName {
     region: RegionId,
@@ -14,7 +14,8 @@ pub struct OwnName {
 }
 
 impl OwnName {
-    /// The name by the data folder. Unless it `is_confirmed`, nothing is written under it yet.
+    /// Wraps the replica ID stored in the data directory. Writes cannot use the ID until it is
+    /// confirmed.
     pub fn new(replica: ReplicaId, is_confirmed: bool) -> Self {
         Self {
             region: replica.region,
@@ -23,7 +24,7 @@ impl OwnName {
         }
     }
 
-    /// The name. It changes only before it is confirmed.
+    /// Returns the replica ID, which never changes once confirmed.
     pub fn replica(&self) -> ReplicaId {
         ReplicaId {
             region: self.region,
@@ -31,17 +32,17 @@ impl OwnName {
         }
     }
 
-    /// Whether changes may be made under it.
+    /// Returns whether writes may use the replica ID.
     pub fn is_confirmed(&self) -> bool {
         self.is_confirmed.load(Ordering::Acquire)
     }
 
-    /// The incarnation under which changes are made; none while that is not sure.
+    /// Returns the incarnation used for writes, or `None` until it is confirmed.
     pub fn confirmed(&self) -> Option<Incarnation> {
         self.is_confirmed().then(|| self.replica().incarnation)
     }
 
-    /// Changes are made under this name from now on; it is stored.
+    /// Enables writes under `incarnation`, which must already be persisted.
     pub fn confirm(&self, incarnation: Incarnation) {
         self.incarnation.store(incarnation.0, Ordering::Release);
         self.is_confirmed.store(true, Ordering::Release);

@@ -1,5 +1,8 @@
-//! The store's own records, which every node knows by heart: how namespaces are configured, and the keys of clients. All are registers of
-//! partition 0, of which every node has a copy. Whoever changes them there lets them be read again, before anybody is answered.
+//! Loads the system records that every node caches in memory: namespace configurations and access
+//! keys.
+//!
+//! System records are registers in partition 0, which is replicated to every node. Code that
+//! changes them must reload them before sending a response.
 
 use std::ops::ControlFlow;
 
@@ -13,17 +16,20 @@ use crate::storage::partition::{ReadError, StoredRows, scan};
 use crate::wire::codec::DecodeError;
 use crate::wire::keys::names::{Listing, NameKey};
 
-/// Knows what the records of one of the store's own namespaces say.
+/// An in-memory cache of the records in one system namespace.
 pub(super) trait Catalog {
-    /// Which namespace.
+    /// Returns the system namespace that this catalog caches.
     fn namespace(&self) -> Namespace;
 
-    /// Takes in what a record says now. After an error it goes by what it knew.
+    /// Updates the cache with a record's current value. On error, the previous value stays in
+    /// effect.
     fn take(&self, record: &RecordId, row: &RegisterRow) -> Result<(), DecodeError>;
 }
 
-/// Lets a catalog take in one of its records. One that says nothing sensible keeps no node from starting: every node of every region can
-/// write such a record, also who has stolen the key of one.
+/// Loads one record into a catalog.
+///
+/// An undecodable record is logged and skipped. It must not prevent startup, because any node in
+/// any region can write one, as can an attacker with a stolen node key.
 pub(super) fn read(catalog: &dyn Catalog, store: &dyn Store, record: &RecordId) -> Result<(), ReadError> {
     let partition = SYSTEM_PARTITION;
     if let Some(Row::Register(row)) = (StoredRows { store, partition }).row(&record.clone().row())?
@@ -34,7 +40,7 @@ pub(super) fn read(catalog: &dyn Catalog, store: &dyn Store, record: &RecordId) 
     Ok(())
 }
 
-/// Lets a catalog take in all of its records.
+/// Loads all of a catalog's records.
 pub(super) fn read_all(catalog: &dyn Catalog, store: &dyn Store) -> Result<(), ReadError> {
     let range = NameKey::range(&Listing {
         namespace: &catalog.namespace(),

@@ -1,8 +1,8 @@
-//! How much waits for a partition. Told by its mailbox and by itself, read by metrics.
+//! Queue depths of a partition, updated by the partition and its mailbox and read by metrics.
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-/// What waits for one partition.
+/// Queue depths of one partition.
 #[derive(Debug, Default)]
 pub struct PartitionQueue {
     messages: AtomicUsize,
@@ -14,17 +14,17 @@ impl PartitionQueue {
         self.messages.store(messages, Ordering::Relaxed);
     }
 
-    /// So many writes wait until the entry in flight is written.
+    /// Sets the number of writes queued behind the in-flight entry.
     pub(crate) fn set_writes(&self, writes: usize) {
         self.writes.store(writes, Ordering::Relaxed);
     }
 
-    /// Messages in the mailbox.
+    /// Returns the number of messages in the mailbox.
     pub fn messages(&self) -> usize {
         self.messages.load(Ordering::Relaxed)
     }
 
-    /// Writes that the partition has taken and not begun.
+    /// Returns the number of writes that the partition has accepted but not started.
     pub fn writes(&self) -> usize {
         self.writes.load(Ordering::Relaxed)
     }

@@ -1,7 +1,7 @@
-//! What partitions show to others without being asked: vectors, digests, where their logs end. Written by each
-//! partition after its entry is durable, read by shippers, heartbeats, `status` and metrics.
+//! State published by partitions: version vectors, digests and log bounds.
 //!
-//! Locks are held for copies only, never over an await.
+//! Each partition updates its view once an entry is durable. Shippers, heartbeats, `status` and
+//! metrics read the views. Locks are held only to copy values, never across an await.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -21,39 +21,41 @@ use crate::model::replication::inbox::Missing;
 use crate::model::session::SessionToken;
 use crate::model::vector::VersionVector;
 
-/// One partition, as of its last durable entry.
+/// The state of a partition as of its last durable entry.
 #[derive(Debug, Clone, Default)]
 pub struct PartitionView {
     pub vector: VersionVector,
-    /// The highest stamp applied of each region.
+    /// The highest applied timestamp from each region.
     pub stamps: BTreeMap<RegionId, Hlc>,
-    /// What the other regions have said of it.
+    /// Freshness of this replica, derived from the reports of other regions.
     pub coverage: Coverage,
-    /// A local commit is on its way to the disk, and has or will have stamps that nobody knows of yet; or entries that were agreed on wait
-    /// for the rows, which may hold such a commit. Nothing is promised to other regions meanwhile.
+    /// Whether there may be local commits whose timestamps are not yet published: either a commit
+    /// is being written, or committed Raft entries are waiting to be applied. No closed timestamp
+    /// is sent to other regions while this is set.
     pub has_unknown_stamps: bool,
-    /// An entry is on its way into the store: what it changes may show in reads before it shows here.
+    /// Whether an entry is being written. Reads may observe its changes before this view does.
     pub is_writing: bool,
     pub digest_root: DigestSum,
     pub applied_index: LogIndex,
-    /// The first log entry that is kept.
+    /// Index of the oldest retained log entry.
     pub first_index: LogIndex,
     pub log_bytes: u64,
-    /// Entries that it has ever put into the ledger.
+    /// Total number of entries ever written to the conflict log.
     pub losers_written: u64,
-    /// Remote commits that wait for others.
+    /// Number of remote commits waiting for their dependencies.
     pub held_commits: usize,
-    /// Changes that it lacks and that no other region could be got to give, if so.
+    /// Missing changes that could not be fetched from any other region.
     pub missing: Option<Missing>,
-    /// Why it no longer works, if so.
+    /// The reason why the partition has stopped, if it has.
     pub stopped: Option<String>,
-    /// Why it refuses writes for now, if so.
+    /// The reason why the partition is temporarily rejecting writes, if it is.
     pub write_trouble: Option<String>,
-    /// The last entry of its group that is in the rows; zero in a region of one node.
+    /// Index of the last Raft entry applied to the rows. Zero in a single-node region.
     pub raft_applied: RaftIndex,
-    /// Its rows were not those of the node that leads it when an entry was applied last.
+    /// Whether this replica's rows differed from the leader's at the last applied entry.
     pub differs_from_leader: bool,
-    /// Other nodes of the region have it, and this one has no copy or not all of one yet.
+    /// Whether the partition is held by other nodes in the region and this node has no complete
+    /// replica.
     pub is_elsewhere: bool,
     /// Regions that reported changes of the current incarnation which this region never made. They
     /// discard new changes with those sequence numbers as duplicates, so their acknowledgments do
@@ -63,7 +65,8 @@ pub struct PartitionView {
 
 impl PartitionView {
     pub fn update(&mut self, state: &PartitionState, digest_root: DigestSum) {
-        // The copy was given up, or is built anew: what held of the old one would make old rows look fresh.
+        // The replica was dropped or is being rebuilt. Keeping the old coverage would make stale
+        // rows appear fresh.
         if !state.vector.covers_all(&self.vector) {
             self.coverage = Coverage::default();
         }
@@ -79,33 +82,34 @@ impl PartitionView {
         self.losers_written = state.losers_written;
     }
 
-    /// Everything of a region with a stamp up to this one was applied. Of the own region everything always is.
+    /// Returns the timestamp up to which all changes from `region` have been applied. Not needed
+    /// for the local region, whose changes are always applied.
     pub fn through(&self, region: RegionId) -> Hlc {
         let applied = self.stamps.get(&region).copied().unwrap_or_default();
         applied.max(self.coverage.through(region))
     }
 
-    /// Whether everything that a client has seen was applied.
+    /// Returns whether all changes covered by a client's session token have been applied.
     pub fn covers(&self, token: &SessionToken, own: RegionId) -> bool {
-        // `<=`: the stamp itself was applied.
+        // The bound is inclusive.
         token
             .iter()
             .all(|(region, stamp)| region == own || stamp <= self.through(region))
     }
 }
 
-/// Called when a partition has appended something; must only send a message.
+/// Callback invoked after a partition appends to its log. It must do no more than send a message.
 pub type Subscriber = Box<dyn Fn(PartitionId) + Send + Sync>;
 
 pub struct PartitionTable {
     views: Vec<Mutex<PartitionView>>,
-    /// By partition: its view has changed.
+    /// Per-partition notification that the view has changed.
     changed: Vec<Notify>,
-    /// By partition: what waits for it.
+    /// Per-partition queue depths.
     queues: Vec<Arc<PartitionQueue>>,
-    /// The highest stamp of an own commit that is durable.
+    /// The highest timestamp of any durable local commit.
     own_through: AtomicU64,
-    /// That has grown.
+    /// Notified when `own_through` advances.
     own_stamped: Notify,
     subscribers: RwLock<Vec<Subscriber>>,
 }
@@ -132,38 +136,38 @@ impl PartitionTable {
         self.views[usize::from(partition.0)].lock()
     }
 
-    /// A copy of one partition's view.
+    /// Returns a clone of a partition's view.
     pub fn view(&self, partition: PartitionId) -> PartitionView {
         self.lock(partition).clone()
     }
 
-    /// Reads from one partition's view.
+    /// Calls `read` with a partition's view, under its lock.
     pub fn read<T>(&self, partition: PartitionId, read: impl FnOnce(&PartitionView) -> T) -> T {
         read(&self.lock(partition))
     }
 
-    /// How much waits for a partition.
+    /// Returns a partition's queue depths.
     pub fn queue(&self, partition: PartitionId) -> &Arc<PartitionQueue> {
         &self.queues[usize::from(partition.0)]
     }
 
-    /// Changes one partition's view.
+    /// Modifies a partition's view and wakes its waiters.
     pub fn update(&self, partition: PartitionId, change: impl FnOnce(&mut PartitionView)) {
         change(&mut self.lock(partition));
         self.changed[usize::from(partition.0)].notify_waiters();
     }
 
-    /// The partitions that do not have the rows of the nodes that lead them in this region.
+    /// Returns the partitions whose local rows differ from those of their leader in this region.
     pub fn differing_from_leaders(&self) -> Vec<PartitionId> {
         let differs = |partition: &PartitionId| self.read(*partition, |view| view.differs_from_leader);
         self.ids().filter(differs).collect()
     }
 
-    /// Waits until a partition's view is as wanted; the caller bounds the time.
+    /// Waits until a partition's view satisfies `holds`. The caller must apply a timeout.
     pub async fn wait_until(&self, partition: PartitionId, mut holds: impl FnMut(&PartitionView) -> bool) {
         loop {
             let mut changed = std::pin::pin!(self.changed[usize::from(partition.0)].notified());
-            // Before the look: a change after it is not missed.
+            // Register before checking, so that no update is missed.
             changed.as_mut().enable();
             if self.read(partition, &mut holds) {
                 return;
@@ -172,18 +176,19 @@ impl PartitionTable {
         }
     }
 
-    /// A local commit is about to take stamps. To be called before it does: what is promised to other regions rests on
-    /// it.
+    /// Marks that a local commit is about to be assigned timestamps. This must be called first,
+    /// because the closed timestamps sent to other regions depend on it.
     pub fn begin_stamping(&self, partition: PartitionId) {
         self.lock(partition).has_unknown_stamps = true;
     }
 
-    /// A partition is about to change the store. To be called before it does; the next update ends it.
+    /// Marks that a partition is about to write to the store. This must be called before the write.
+    /// The next state update clears the mark.
     pub fn begin_writing(&self, partition: PartitionId) {
         self.lock(partition).is_writing = true;
     }
 
-    /// An own commit with this stamp is durable.
+    /// Records the timestamp of a durable local commit.
     pub fn note_own_stamp(&self, stamp: Hlc) {
         let before = self.own_through.fetch_max(stamp.0, Ordering::AcqRel);
         if before < stamp.0 {
@@ -191,11 +196,12 @@ impl PartitionTable {
         }
     }
 
-    /// Waits until an own commit with this stamp or a higher one is durable; the caller bounds the time.
+    /// Waits until a local commit with a timestamp of at least `stamp` is durable. The caller must
+    /// apply a timeout.
     pub async fn wait_for_own_stamp(&self, stamp: Hlc) {
         loop {
             let mut grown = std::pin::pin!(self.own_stamped.notified());
-            // Before the look: a stamp after it is not missed.
+            // Register before checking, so that no update is missed.
             grown.as_mut().enable();
             if stamp <= self.own_through() {
                 return;
@@ -204,20 +210,22 @@ impl PartitionTable {
         }
     }
 
-    /// The highest stamp of an own commit that is durable. Whatever takes a stamp from now on gets a greater one, also
-    /// after a restart; commits that were on their way already may have lower ones.
+    /// Returns the highest timestamp of any durable local commit.
+    ///
+    /// All timestamps issued from now on are greater, even after a restart. Commits already in
+    /// flight may have lower ones.
     pub fn own_through(&self) -> Hlc {
         Hlc(self.own_through.load(Ordering::Acquire))
     }
 
-    /// Tells the subscribers that a partition has appended something.
+    /// Notifies subscribers that a partition has appended to its log.
     pub fn announce(&self, partition: PartitionId) {
         for subscriber in self.subscribers.read().iter() {
             subscriber(partition);
         }
     }
 
-    /// Registers a subscriber for good.
+    /// Registers a subscriber permanently.
     pub fn subscribe(&self, subscriber: Subscriber) {
         self.subscribers.write().push(subscriber);
     }
@@ -226,7 +234,7 @@ impl PartitionTable {
         (0..u16::try_from(self.views.len()).expect("at most 1024 partitions")).map(PartitionId)
     }
 
-    /// The vectors of all partitions that have applied something.
+    /// Returns the version vectors of all partitions, omitting empty vectors.
     pub fn vectors(&self) -> Vec<(PartitionId, VersionVector)> {
         let all = self
             .ids()
@@ -234,7 +242,8 @@ impl PartitionTable {
         all.filter(|(_, vector)| !vector.is_empty()).collect()
     }
 
-    /// How many changes of `vector` a partition has not applied; none where other nodes of the region have it.
+    /// Returns the number of changes in `vector` that a partition has not applied, or 0 if this
+    /// node does not hold the partition.
     pub fn missing(&self, partition: PartitionId, vector: &VersionVector) -> u64 {
         self.read(partition, |view| match view.is_elsewhere {
             true => 0,

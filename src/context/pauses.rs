@@ -1,5 +1,5 @@
-//! Pausing and resuming the links to a region: what operators have decided, on this node's disk and in force on its links. In a
-//! region of several nodes the others are told, by `region`.
+//! Persists operator decisions to pause or resume the links to a region, and applies them to this
+//! node's links. In a multi-node region, the `region` module propagates them to the other nodes.
 
 use parking_lot::Mutex;
 use tokio::sync::{oneshot, watch};
@@ -14,14 +14,14 @@ use crate::ports::store::{Durability, Family, StoreError, WriteSet};
 use crate::wire::keys::meta;
 use crate::wire::pauses::encode_pause;
 
-/// The decisions that this node knows of.
+/// The pause and resume decisions known to this node.
 pub struct PauseTable {
     known: Mutex<LinkPauses>,
     changed: watch::Sender<u64>,
 }
 
 impl PauseTable {
-    /// With what was stored, which the links began with.
+    /// Creates the table from the stored decisions, with which the links were already initialized.
     pub fn new(known: LinkPauses) -> Self {
         Self {
             known: Mutex::new(known),
@@ -29,42 +29,43 @@ impl PauseTable {
         }
     }
 
-    /// All that is known, to tell others.
+    /// Returns all known decisions, for propagation to other nodes.
     pub fn all(&self) -> Vec<(RegionId, LinkPause)> {
         self.known.lock().all()
     }
 
-    /// Counts the changes of what is known.
+    /// Returns a receiver for a counter that is incremented on every change.
     pub fn subscribe(&self) -> watch::Receiver<u64> {
         self.changed.subscribe()
     }
 
-    /// An operator decides; in force at once. What is returned tells when it is on the disk.
+    /// Applies an operator's decision immediately. The returned channel resolves once the decision
+    /// is durable.
     pub fn decide(
         &self,
         context: &NodeContext,
         region: RegionId,
         is_paused: bool,
     ) -> oneshot::Receiver<Result<(), StoreError>> {
-        // The lock keeps decisions in one order, on the disk too.
+        // The lock ensures that decisions have the same order in memory and on disk.
         let mut known = self.known.lock();
         let pause = known.decide(region, is_paused, context.clock.now(), context.identity.node);
         self.put_in_force(context, region, pause)
     }
 
-    /// Another node of the region tells what it knows. What is new in it is in force at once; were it lost before it is on the disk,
-    /// it would be told again.
+    /// Merges decisions from another node of the region. New decisions take effect immediately.
+    /// There is no wait for durability, because a lost decision would be received again.
     pub fn merge(&self, context: &NodeContext, told: Vec<(RegionId, LinkPause)>) {
         let mut known = self.known.lock();
         for (region, pause) in told {
-            // No operator could ever undo it.
+            // No operator could override a decision with a far-future timestamp.
             if let Err(drift) = check_time(context.clock.now(), pause.stamp.at) {
                 context
                     .breaches
                     .note(Breach::FarFuture, &pause.stamp.node, &drift);
                 continue;
             }
-            // By another configuration than this node's there may be more regions.
+            // The sender's configuration may contain regions that are unknown here.
             if context.peer(&region).is_some() && known.take(region, pause) {
                 drop(self.put_in_force(context, region, pause));
             }

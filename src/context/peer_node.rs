@@ -1,4 +1,4 @@
-//! The name of a node of another region: what a link leads to, and who answers such a node.
+//! The identity of a node in another region, and the trait for handling requests from other nodes.
 
 use std::fmt;
 
@@ -17,7 +17,7 @@ pub struct PeerNode {
 }
 
 impl fmt::Display for PeerNode {
-    /// Region and node: `eu-west/eu-west-1`.
+    /// Formats as `region/node`, for example `eu-west/eu-west-1`.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}/{}", self.region, self.node)
     }
@@ -41,10 +41,10 @@ impl From<&PeerIdentity> for PeerNode {
     }
 }
 
-/// Answers other nodes, of this region and of others, as it answers clients.
+/// Handles requests from nodes of any region in the same way as client requests.
 #[async_trait]
 pub trait AnswerPeers: Send + Sync + 'static {
-    /// Answers a [`PeerRequest`](crate::wire::requests::PeerRequest), of which these are the bytes, within the time that it names.
-    /// Dropping the future does not undo its writes.
+    /// Executes an encoded [`PeerRequest`](crate::wire::requests::PeerRequest) within its timeout
+    /// and returns the encoded response. Dropping the future does not undo its writes.
     async fn answer(&self, from: PeerNode, request: &[u8]) -> Result<Bytes, DecodeError>;
 }

@@ -1,16 +1,16 @@
-//! Another region as a node of this one sees it: the links to its nodes, and what these say together. Whoever means the
-//! region asks here; only what belongs to one connection is asked of a node's [`Link`].
+//! The state of a remote region, aggregated from the links to its nodes. Use a node's [`Link`] only
+//! for connection-specific state.
 //!
-//! A region is one replica, however many nodes it has, so it counts once wherever regions are counted, and what its nodes
-//! say is put together so:
+//! A region is one replica regardless of its node count, so it counts once wherever regions are
+//! counted. Node reports are combined as follows:
 //!
-//! - *Heard, and up*: while one of its nodes is. The region is silent when all of them are, so the least suspicion counts.
-//! - *Watermarks and lag*: by all that any of its nodes has told. What one node has applied is committed by a majority of
-//!   the region's nodes (decision 0018), so the region does not lose it.
-//! - *Led*: each partition by the node that says so of the latest term. The only node leads everything, unless it says
-//!   otherwise.
-//! - *Paused, quarantined, in need of a resync*: as soon as one link is. An operator means the region, and a clock or a log
-//!   that is wrong for one node keeps what that node leads from going on.
+//! - *Reachable, up*: true if true for any node. The lowest suspicion level applies.
+//! - *Watermarks and lag*: merged over all nodes. A change applied by one node was committed by a
+//!   majority of the region (decision 0018), so the region will not lose it.
+//! - *Leadership*: a partition's leader is the node that claims the highest term. A region's only
+//!   node leads all partitions unless it reports otherwise.
+//! - *Paused, quarantined, needs resync*: true if true for any link. Operators pause whole regions,
+//!   and a clock or log problem with one node stalls all partitions that it leads.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -31,25 +31,26 @@ use crate::model::tick::Tick;
 use crate::model::vector::{Dot, VersionVector};
 use crate::ports::link::{Connection, DialTarget, Traffic};
 
-/// What the links to the nodes of a region begin with.
+/// Initial settings for the links to a region's nodes.
 #[derive(Debug, Clone, Copy)]
 pub struct LinkSettings {
-    /// Partitions of the cluster.
+    /// Number of partitions in the cluster.
     pub partitions: PartitionCount,
-    /// How often each node is expected to send a heartbeat.
+    /// Expected interval between heartbeats from each node.
     pub heartbeat_ms: u64,
-    /// An operator has paused the links to the region.
+    /// Whether an operator has paused the links to the region.
     pub is_paused: bool,
 }
 
 struct Inner {
-    /// The log has forgotten what the region has not acknowledged, whether it was shipped or not.
+    /// Whether the log was truncated past entries that the region has not acknowledged, shipped or
+    /// not.
     log_lacks: bool,
     lag: LagTracker,
     catch_up: CatchUpRate,
 }
 
-/// Another region, and the links to its nodes.
+/// A remote region and the links to its nodes.
 pub struct PeerRegion {
     region: RegionId,
     links: Vec<Arc<Link>>,
@@ -58,10 +59,10 @@ pub struct PeerRegion {
 }
 
 impl PeerRegion {
-    /// A region none of whose nodes was dialled yet; its links are in the order of `nodes`.
+    /// Creates a peer region with disconnected links, in the order of `nodes`.
     ///
     /// # Panics
-    /// When a node is of another region.
+    /// Panics if a node belongs to a different region.
     pub fn new(region: RegionId, nodes: Vec<DialTarget>, settings: LinkSettings, now: Tick) -> Self {
         assert!(
             nodes.iter().all(|node| node.region == region),
@@ -96,22 +97,22 @@ impl PeerRegion {
 
     // --- getters
 
-    /// Which region.
     pub fn region(&self) -> RegionId {
         self.region
     }
 
-    /// The links to its nodes, in the order of the configuration.
+    /// Returns the links to the region's nodes, in configuration order.
     pub fn links(&self) -> &[Arc<Link>] {
         &self.links
     }
 
-    /// The link to one of its nodes.
+    /// Returns the link to the given node.
     pub fn link(&self, node: &NodeId) -> Option<&Arc<Link>> {
         self.links.iter().find(|link| link.peer().node == *node)
     }
 
-    /// Which of the partitions the node of a link leads, as far as the region's nodes have told.
+    /// Filters `partitions` down to the ones led by the peer of `link`, according to the reports of
+    /// the region's nodes.
     pub fn led_by(&self, link: &Link, partitions: impl Iterator<Item = PartitionId>) -> Vec<PartitionId> {
         let told: Vec<Arc<Leads>> = self.links.iter().map(|link| link.leads()).collect();
         let is_led = |partition: &PartitionId| {
@@ -121,33 +122,35 @@ impl PeerRegion {
         partitions.filter(is_led).collect()
     }
 
-    /// Whether an operator of this region has paused the links to the region.
+    /// Returns whether a local operator has paused the links to this peer.
     pub fn is_paused(&self) -> bool {
         self.shared.is_paused.load(Ordering::Acquire)
     }
 
-    /// Whether an operator has paused the links, here or there: then nothing takes a detour around them either, unless
-    /// something else depends on it.
+    /// Returns whether either side has paused the links. Traffic is not relayed around paused links
+    /// unless other changes depend on it.
     pub fn is_paused_at_either_end(&self) -> bool {
         self.is_paused() || self.links.iter().any(|link| link.is_paused_by_peer())
     }
 
-    /// Whether stamps are refused, here or there.
+    /// Returns whether either end of any link is rejecting the other's timestamps.
     pub fn is_quarantined(&self, now: Tick) -> bool {
         self.links.iter().any(|link| link.is_quarantined(now))
     }
 
-    /// Whether the log lacks what the region needs.
+    /// Returns whether the region needs entries that are no longer in the log.
     pub fn needs_resync(&self) -> bool {
         self.inner.lock().log_lacks || self.links.iter().any(|link| link.needs_resync())
     }
 
-    /// Whether one of its nodes has another `auth.key`: the region may not know the keys of clients that are made here.
+    /// Returns whether any of the region's nodes has a different `auth.key`. Access keys created
+    /// locally may then not work in that region.
     pub fn has_other_auth_key(&self) -> bool {
         self.links.iter().any(|link| link.has_other_auth_key())
     }
 
-    /// What the region has durably applied, as far as its nodes have told.
+    /// Returns the version vector that the region has durably applied, merged from its nodes'
+    /// reports.
     pub fn watermark(&self, partition: PartitionId) -> VersionVector {
         let mut watermarks = self.links.iter().map(|link| link.watermark(partition));
         let mut merged = watermarks.next().unwrap_or_default();
@@ -155,9 +158,11 @@ impl PeerRegion {
         merged
     }
 
-    /// How many changes one of its replicas has made in a partition, by the word of the node that leads it there: none while that one is
-    /// not heard, or where the region makes its changes under another name now. Others of its nodes may be ahead of a leader whose disk is
-    /// slow.
+    /// Returns how many changes one of this region's replica IDs has made in a partition.
+    ///
+    /// Returns `None` if the partition's leader is unreachable or the region now writes under a
+    /// different incarnation. The count uses the merged watermark, because followers may be ahead
+    /// of a leader with a slow disk.
     pub fn made_by(
         &self,
         replica: &ReplicaId,
@@ -174,21 +179,25 @@ impl PeerRegion {
         is_sure.then(|| self.watermark(partition).get(replica))
     }
 
-    /// Whether the region was heard of within `silence_ms`.
+    /// Returns whether a message from any of the region's nodes arrived within the last
+    /// `silence_ms`.
     pub fn is_heard(&self, now: Tick, silence_ms: u64) -> bool {
         self.links.iter().any(|link| link.is_heard(now, silence_ms))
     }
 
-    /// How far the region's clocks are ahead of this process's steady time, by the heartbeats of its nodes that are heard. The
-    /// middle of them, so that a region with many nodes has one voice among the regions. One that is silent altogether keeps
-    /// it: else a wrong clock would win whenever a right one is cut off.
+    /// Returns how far the region's clocks are ahead of the local monotonic clock.
+    ///
+    /// This is the median over the reachable nodes, so that each region has one vote regardless of
+    /// size. If no node is reachable, the last known offsets are used. Otherwise a wrong clock
+    /// would win whenever a correct one was partitioned away.
     pub fn clock_offset_ms(&self, now: Tick, silence_ms: u64) -> Option<i64> {
         let heard = self.links.iter().filter(|link| link.is_heard(now, silence_ms));
         middle_ms(heard.filter_map(|link| link.clock_offset_ms()))
             .or_else(|| middle_ms(self.links.iter().filter_map(|link| link.clock_offset_ms())))
     }
 
-    /// The connections to the region's nodes, best first, for requests that any of them may answer which has `wanted`.
+    /// Returns the connections to the region's nodes, best first, preferring nodes that have
+    /// applied `wanted`.
     pub fn connections_with(
         &self,
         now: Tick,
@@ -199,13 +208,15 @@ impl PeerRegion {
         self.ranked(now, silence_ms, |link| link.watermark(partition).covers(wanted))
     }
 
-    /// The connections to the region's nodes, best first, for requests that are asked of the region: a node answers for it, or passes
-    /// them on to the node that leads. One that leads something is better than one that leads nothing, which may have been removed.
+    /// Returns the connections to the region's nodes, best first, for requests that any node can
+    /// serve or forward to the leader. Nodes that lead no partition rank lower, because they may
+    /// have been removed.
     pub fn connections(&self, now: Tick, silence_ms: u64) -> Vec<Arc<dyn Connection>> {
         self.ranked(now, silence_ms, |link| *link.leads() != Leads::nothing())
     }
 
-    /// Nodes that are heard come first, since connections may stand for a while after their peer has gone.
+    /// Ranks the outbound connections. Reachable nodes come first, because a connection can stay
+    /// open for a while after its peer has failed.
     fn ranked(
         &self,
         now: Tick,
@@ -216,7 +227,7 @@ impl PeerRegion {
         let usable = self.links.iter();
         let usable = usable.filter_map(|link| Some((worth(link), link.outbound()?)));
         let mut usable: Vec<_> = usable.collect();
-        // Stable: of equals the first in the order of the configuration.
+        // The sort is stable, so ties keep their configuration order.
         usable.sort_by_key(|(worth, _)| std::cmp::Reverse(*worth));
         usable.into_iter().map(|(_, connection)| connection).collect()
     }
@@ -225,7 +236,7 @@ impl PeerRegion {
         self.links.iter().map(|link| link.view(now)).collect()
     }
 
-    // --- what happens
+    // --- events
 
     /// Pauses or resumes the links to all nodes; pausing closes their connections.
     pub fn set_paused(&self, is_paused: bool, own_region: RegionId) {
@@ -238,21 +249,21 @@ impl PeerRegion {
         }
     }
 
-    /// Somebody has come who says that it is a node of the region and whom the configuration does not have: it has no link,
-    /// so every link shows it.
+    /// Records an error on all links. Used when a node claims to belong to the region but is not
+    /// configured, and so has no link of its own.
     pub fn note_error(&self, error: &str) {
         for link in &self.links {
             link.note_error(error.to_owned(), false);
         }
     }
 
-    /// Notes whether the log has forgotten what the region has not acknowledged.
+    /// Records whether the log was truncated past entries that the region has not acknowledged.
     pub fn set_log_lacks(&self, log_lacks: bool) {
         self.inner.lock().log_lacks = log_lacks;
     }
 
-    /// A node of the region has told its vectors on `link`. The lag is taken first: what was there until now is on record
-    /// then.
+    /// Records the version vectors that a node reported on `link`. Lag is also measured beforehand,
+    /// to capture the progress made up to this point.
     pub fn heard<'a>(
         &self,
         link: &Link,
@@ -268,40 +279,44 @@ impl PeerRegion {
         link.heard(now);
     }
 
-    /// Records everything that the leaders of some partitions have. See [`LagTracker::truncate`].
+    /// Records the complete version vectors reported by partition leaders. See
+    /// [`LagTracker::truncate`].
     pub fn on_leader_vectors<'a>(&self, vectors: impl Iterator<Item = (PartitionId, &'a VersionVector)>) {
         let mut inner = self.inner.lock();
         vectors.for_each(|(partition, vector)| inner.lag.truncate(partition, vector));
     }
 
-    /// This process itself did not run for so long: the region's silence was none.
+    /// Excludes a pause of the local process from failure detection, so that it does not count
+    /// against the region.
     pub fn forgive(&self, pause_ms: u64, now: Tick) {
         for link in &self.links {
             link.forgive(pause_ms, now);
         }
     }
 
-    // --- what is shown
+    // --- reporting
 
-    /// What the links to all nodes have carried.
+    /// Returns the total traffic over all links to the region.
     pub fn traffic(&self) -> Traffic {
         let mut traffic = Traffic::default();
         self.links.iter().for_each(|link| traffic += link.traffic());
         traffic
     }
 
-    /// What was shipped to all nodes.
+    /// Returns statistics on the batches shipped to the region.
     pub fn shipped(&self) -> &Shipped {
         &self.shared.shipped
     }
 
-    /// How many partitions have diverged: their digests differed from those of one of the region's nodes at equal vectors.
+    /// Returns the number of diverged partitions, whose digest differed from that of a peer node at
+    /// equal version vectors.
     pub fn differing_partitions(&self) -> usize {
         let differing = self.links.iter().flat_map(|link| link.differing());
         differing.collect::<BTreeSet<PartitionId>>().len()
     }
 
-    /// What this region's health is judged by. `quarantine_ms` is how long a quarantine lasts after its cause.
+    /// Samples this peer's inputs to the local health check. `quarantine_ms` is how long a
+    /// quarantine lasts after its cause.
     pub fn look(
         &self,
         partitions: &PartitionTable,
@@ -314,7 +329,7 @@ impl PeerRegion {
         let mut inner = self.inner.lock();
         let lag = inner.measure(now, silence_ms, partitions);
         inner.catch_up.observe(now, lag.changes);
-        // The latest end: the cause that was seen last.
+        // The latest end time corresponds to the most recent cause.
         let quarantined_until = views.iter().filter_map(|view| view.quarantined_until).max();
         PeerInput {
             region: self.region,
@@ -329,9 +344,11 @@ impl PeerRegion {
         }
     }
 
-    /// The region as `status` shows it. Its link is `up` when the link to one of its nodes is; what goes before that
-    /// (`paused`, `quarantined`, `resync`) is shown as soon as it is true of one. Of several nodes the shortest round-trip
-    /// time counts, and the certificate that expires first.
+    /// Returns the region's state for `status`.
+    ///
+    /// The link state is `up` if any link is up, but `paused`, `quarantined` or `resync` on any
+    /// link takes precedence. The view contains the shortest round-trip time and the earliest
+    /// certificate expiry among the nodes.
     pub fn view(&self, own: RegionId, partitions: &PartitionTable, now: Tick, silence_ms: u64) -> PeerView {
         let backlog_changes = partitions
             .ids()
@@ -376,7 +393,8 @@ impl PeerRegion {
         }
     }
 
-    /// What all links say is said once; else each error has the name of its node before it.
+    /// Combines the links' errors. An error common to all links appears once. Otherwise each error
+    /// is prefixed with its node ID.
     fn last_error(&self, views: &[LinkView]) -> Option<String> {
         let (first, others) = views.split_first()?;
         if others.iter().all(|view| view.last_error == first.last_error) {
@@ -398,13 +416,14 @@ impl Inner {
     }
 }
 
-/// How many of all regions, this one and its peers, are a majority.
+/// Returns the size of a majority of all regions, including the local one.
 pub fn majority(peers: &[Arc<PeerRegion>]) -> usize {
     let regions = peers.len() + 1;
     regions / 2 + 1
 }
 
-/// How many of the regions have durably applied a change. Regions, not nodes: two nodes of one region have the same copy.
+/// Counts the regions that have durably applied a change. All nodes of a region count as one
+/// replica.
 pub fn count_with<'a>(
     peers: impl IntoIterator<Item = &'a Arc<PeerRegion>>,
     partition: PartitionId,
@@ -414,19 +433,20 @@ pub fn count_with<'a>(
     peers.into_iter().filter(has).count()
 }
 
-/// All nodes of the regions.
+/// Returns all nodes of the given regions.
 pub fn nodes(peers: &[Arc<PeerRegion>]) -> impl Iterator<Item = PeerNode> + Clone + '_ {
     peers
         .iter()
         .flat_map(|peer| peer.links.iter().map(|link| link.peer()))
 }
 
-/// A region is as silent as the least silent of its nodes; one that was never heard says nothing of the others.
+/// Returns a region's suspicion level, which is the lowest among its nodes. Nodes that have never
+/// sent a message are ignored.
 fn least_phi(views: &[LinkView]) -> Option<f64> {
     views.iter().filter_map(|view| view.phi).reduce(f64::min)
 }
 
-/// What a peer is worth, as far as its links tell.
+/// Derives a peer region's health from its link state and lag.
 fn peer_state(link: LinkState, lag: Lag) -> RegionState {
     match link {
         LinkState::Up if lag.changes == 0 => RegionState::Healthy,

@@ -1,4 +1,4 @@
-//! What several nodes of a region are together, told by their links.
+//! Tests how the state of a peer region is aggregated from the links to its nodes.
 
 use async_trait::async_trait;
 
@@ -15,7 +15,7 @@ use crate::ports::link::{CloseCode, LinkError, PeerIdentity, Stream};
 const P: PartitionId = PartitionId(0);
 const SILENCE_MS: u64 = 1000;
 
-/// A connection on which nothing happens.
+/// A connection that carries no streams and records calls to `close`.
 struct Quiet {
     peer: PeerIdentity,
     round_trip_ms: u64,
@@ -49,7 +49,8 @@ impl Connection for Quiet {
     }
 }
 
-/// `round_trip_ms` also says when the certificate expires, so that the two can be told apart.
+/// Creates a stub connection. The certificate expiry is derived from `round_trip_ms`, so it also
+/// differs between connections.
 fn connection(link: &Link, round_trip_ms: u64) -> Arc<Quiet> {
     let peer = link.peer();
     Arc::new(Quiet {
@@ -150,7 +151,7 @@ fn a_region_is_heard_while_one_of_its_nodes_is() {
 fn this_region_is_behind_by_what_any_node_has_told() {
     let region = of_two();
     hear(&region, 0, at(100), &vector(&[dot("eu", 7)]));
-    // A node that lags within its region knows of less: nothing is taken back.
+    // A lagging node reports an older version vector, which must not reduce the backlog.
     hear(&region, 1, at(200), &vector(&[dot("eu", 3)]));
     let input = look(&region, at(200));
     assert_eq!((input.behind_changes, input.has_caught_up), (7, false));
@@ -174,7 +175,7 @@ fn watermarks_are_what_any_node_has_applied() {
     region.links()[0].set_watermark(P, &vector(&[dot("us", 5), dot("ap", 1)]));
     region.links()[1].set_watermark(P, &vector(&[dot("us", 3), dot("ap", 2)]));
     assert_eq!(region.watermark(P), vector(&[dot("us", 5), dot("ap", 2)]));
-    // The node begins anew with less; the region has what it had.
+    // When a node resets its watermark, the other node's watermark still counts.
     region.links()[0].set_watermark(P, &VersionVector::new());
     assert_eq!(region.watermark(P), vector(&[dot("us", 3), dot("ap", 2)]));
     let partitions = table();
@@ -197,7 +198,7 @@ fn what_a_region_has_made_its_leader_says_of_its_present_name_while_it_is_heard(
     assert_eq!(made(0), None, "the replica ID is unconfirmed");
     leader.set_name(Some(Incarnation::FIRST));
     assert_eq!(made(0), Some(0));
-    // The leader's own disk is slower.
+    // A follower can be ahead of a leader with a slow disk.
     other.set_watermark(P, &vector(&[own]));
     assert_eq!(made(SILENCE_MS), Some(7));
     assert_eq!(made(SILENCE_MS + 1), None, "the leader is unreachable");
@@ -299,7 +300,7 @@ fn a_region_needs_a_resync_also_when_what_it_lacks_was_shipped() {
     let region = of_two();
     assert!(!region.needs_resync());
     region.set_log_lacks(true);
-    // The shippers have sent it, and so lack nothing; but it may never arrive.
+    // The shippers report no gap once they have sent the entries, but delivery can still fail.
     region.links()[0].set_needs_resync(false);
     assert!(region.needs_resync() && look(&region, at(0)).needs_resync);
     region.set_log_lacks(false);

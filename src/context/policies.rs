@@ -1,5 +1,5 @@
-//! Whether somebody may do something, by what this node knows: the roles and policies of keys, the policies of buckets, and access control
-//! lists. Knows no protocol.
+//! Protocol-independent authorization, based on this node's cached roles, key policies, bucket
+//! policies and access control lists.
 
 use std::cell::Cell;
 use std::sync::atomic::{AtomicU32, Ordering};

@@ -89,7 +89,7 @@ impl Queue {
         }
     }
 
-    /// Returns the error for a request that has waited for a permit in vain.
+    /// Returns the error for a request that timed out waiting for a permit.
     pub fn exhausted(self) -> RegionError {
         let name = self.definition().0.replace('_', " ");
         RegionError::Overloaded(format!(

@@ -1,4 +1,4 @@
-//! What a node says of itself, gathered from its tables.
+//! Builds a node's status and health reports from its state tables.
 
 use std::sync::Arc;
 
@@ -12,14 +12,14 @@ use crate::model::placement::SYSTEM_PARTITION;
 use crate::ports::clock::Clock as _;
 use crate::ports::link::Credentials;
 
-/// The state of this node and its links.
+/// Returns the status of this node and its links.
 pub(crate) fn status(context: &NodeContext, credentials: Credentials) -> StatusView {
     let report = context.health.look(context);
     let region = overview(context);
     let health = context.health.of_region(&report, context.clock.tick());
     let missing_chunks = context.missing_chunks().expected();
     let stored = context.chunks.stored().usage();
-    // The others are like those that are here.
+    // Assume that missing chunks have the same average size as stored ones.
     let chunk_bytes = stored.bytes.checked_div(stored.chunks);
     let chunk_bytes = chunk_bytes.unwrap_or(limits::CHUNK_BYTES_MAX as u64);
     StatusView {
@@ -42,14 +42,14 @@ pub(crate) fn status(context: &NodeContext, credentials: Credentials) -> StatusV
     }
 }
 
-/// The other regions, as seen from here.
+/// Returns the state of the other regions as observed by this node.
 pub(crate) fn peers(context: &NodeContext) -> Vec<PeerView> {
     let now = context.clock.tick();
     let silence_ms = context.silence_ms();
     let own = context.identity.region;
     let view = |(place, peer): (usize, &Arc<PeerRegion>)| {
         let mut view = peer.view(own, &context.partitions, now, silence_ms);
-        // Connections may stand for a while after their peer has gone.
+        // A connection can stay open for a while after its peer has failed.
         if view.link == LinkState::Up && context.health.is_silent(place) {
             view.state = RegionState::Unhealthy;
         }
@@ -58,7 +58,8 @@ pub(crate) fn peers(context: &NodeContext) -> Vec<PeerView> {
     context.peers.iter().enumerate().map(view).collect()
 }
 
-/// Health, for probes. A degraded region takes traffic; a recovering one serves whoever comes all the same.
+/// Returns the health report for probes. A degraded region should still receive traffic. A
+/// recovering region should not, but serves any requests that arrive.
 pub(crate) fn health(context: &NodeContext) -> HealthView {
     let report = context.health.look(context);
     let (is_leaving, is_stopping) = (context.admissions.is_leaving(), context.admissions.is_stopping());

@@ -1,10 +1,10 @@
-//! Traces of requests through a node, and from one node to others. Only what is sampled is followed; everything else costs the
-//! look that finds that out.
+//! Distributed request tracing. Unsampled requests pay only for the sampling check.
 //!
-//! The spans of a write: the request; under it the wait for its partition and the commit; and under that, in each other region,
-//! that the commit was applied. What has to be known for the last stays in memory here, beside the log and not in it, and goes
-//! before the batch with the commit ([`Message::Traced`](crate::wire::messages::Message::Traced)). So traces change no row and
-//! no log entry, and are lost when a node is.
+//! A write has a request span, with child spans for the partition wait and the commit. Each remote
+//! region adds an apply span under the commit span. The trace context for apply spans is kept in
+//! memory, outside the log, and is sent ahead of the batch that contains the commit
+//! ([`Message::Traced`](crate::wire::messages::Message::Traced)). Tracing therefore never changes
+//! rows or log entries, and pending traces are lost if the node fails.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -23,35 +23,35 @@ use crate::ports::spans::{FinishedSpan, SpanKind, SpanSink, SpanValue};
 
 const MILLION: u64 = 1_000_000;
 
-/// What is traced, and who gets it.
+/// Sampling and export settings for tracing.
 #[derive(Clone, Default)]
 pub struct TraceOptions {
-    /// Who gets the spans; without one only logs name traces.
+    /// Destination for finished spans. Without a sink, trace IDs appear only in logs.
     pub sink: Option<Arc<dyn SpanSink>>,
-    /// Of a million requests that come without a trace, so many begin one, if somebody gets it.
+    /// Sampling rate for requests that arrive without a trace context. Ignored if there is no sink.
     pub sampled_per_million: u64,
 }
 
-/// A request that is followed.
+/// Trace state of a sampled request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct RequestTrace {
-    /// Its span: the parent of all that it sets in motion.
+    /// The request's span, which is the parent of all work that the request causes.
     pub context: TraceContext,
     parent: Option<SpanId>,
     begun: WallTime,
 }
 
-/// A write of such a request, on its way through a partition.
+/// Trace state of a sampled write as it passes through a partition.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct WriteTrace {
     request: TraceContext,
     asked: WallTime,
-    /// When its entry was built; none while it waits.
+    /// Time at which the write's entry was built. `None` while the write is queued.
     begun: Option<WallTime>,
 }
 
 impl WriteTrace {
-    /// A write of a request is about to be handed to its partition.
+    /// Starts tracing a write just before it is submitted to its partition.
     pub fn new(request: TraceContext, now: WallTime) -> Self {
         Self {
             request,
@@ -60,7 +60,7 @@ impl WriteTrace {
         }
     }
 
-    /// The request that it is of.
+    /// Returns the trace context of the originating request.
     pub fn request(&self) -> TraceContext {
         self.request
     }
@@ -70,23 +70,23 @@ impl WriteTrace {
     }
 }
 
-/// Commits that were made by requests that are followed, newest last.
+/// Trace contexts of recent commits made by sampled requests, oldest first.
 #[derive(Default)]
 struct Committed {
     traces: BTreeMap<(PartitionId, Dot), Vec<TraceContext>>,
     order: VecDeque<(PartitionId, Dot)>,
 }
 
-/// Follows requests.
+/// Samples requests and emits their spans.
 pub struct Tracer {
     options: TraceOptions,
     region: RegionId,
     node: NodeId,
     clock: Arc<dyn Clock>,
     entropy: Arc<dyn Entropy>,
-    /// Requests without a trace.
+    /// Number of requests that arrived without a trace context. Drives sampling.
     untraced: AtomicU64,
-    /// As many as there are in `committed`, so that nobody locks it for nothing.
+    /// Number of entries in `committed`, so that readers can skip the lock when it is empty.
     committed_count: AtomicUsize,
     committed: Mutex<Committed>,
 }
@@ -110,11 +110,12 @@ impl Tracer {
         }
     }
 
-    /// A request has come, with the trace that it is part of, if any. None when it is not followed.
+    /// Starts a request span, continuing the incoming trace if there is one. Returns `None` if the
+    /// request is not sampled.
     pub fn begin(&self, given: Option<TraceContext>) -> Option<RequestTrace> {
         let (trace, parent) = match given {
             Some(given) if given.is_sampled => (given.trace, Some(given.span)),
-            // Whoever has begun it has decided.
+            // Respect the caller's decision not to sample.
             Some(_) => return None,
             None if self.is_next_sampled() => {
                 let halves = [self.entropy.next_u64(), self.entropy.next_u64()];
@@ -132,7 +133,8 @@ impl Tracer {
         })
     }
 
-    /// Evenly spread: of each million of requests exactly as many as are wanted.
+    /// Decides whether to sample the next request. Selects exactly the configured number per
+    /// million, evenly spaced.
     fn is_next_sampled(&self) -> bool {
         let per_million = self.options.sampled_per_million.min(MILLION);
         if per_million == 0 || self.options.sink.is_none() {
@@ -178,7 +180,7 @@ impl Tracer {
         });
     }
 
-    /// A write was passed on to the node that leads its partition, and is answered.
+    /// Emits the span for a forwarded write after the partition leader has responded.
     pub fn passed_on(&self, write: &WriteTrace, call: TraceContext, leader: NodeId, partition: PartitionId) {
         self.take(FinishedSpan {
             context: call,
@@ -195,12 +197,13 @@ impl Tracer {
         });
     }
 
-    /// The place of a call to another node in the trace of a write.
+    /// Creates the span context for a call to another node within a write's trace.
     pub fn call_of(&self, write: &WriteTrace) -> TraceContext {
         self.context_in(write.request.trace)
     }
 
-    /// A write is durable, in the commit that ends with `last`; what it changed nothing by is in none.
+    /// Emits the wait and commit spans for a durable write. `last` is the last dot of its commit,
+    /// or `None` if the write changed nothing.
     pub fn committed(&self, partition: PartitionId, last: Option<Dot>, write: &WriteTrace) {
         let now = self.clock.now();
         let begun = write.begun.unwrap_or(now);
@@ -226,14 +229,13 @@ impl Tracer {
     fn remember(&self, commit: (PartitionId, Dot), trace: TraceContext) {
         let mut committed = self.committed.lock();
         let traces = committed.traces.entry(commit).or_default();
-        // `<`: exactly so many are kept.
         if traces.len() < limits::TRACES_OF_COMMIT_MAX {
             traces.push(trace);
         }
         if traces.len() == 1 {
             committed.order.push_back(commit);
         }
-        // `>`: exactly so many are kept.
+        // Evict the oldest commit once the limit is exceeded.
         if committed.order.len() > limits::TRACED_COMMITS_MAX
             && let Some(oldest) = committed.order.pop_front()
         {
@@ -243,7 +245,7 @@ impl Tracer {
             .store(committed.order.len(), Ordering::Release);
     }
 
-    /// The traces that have a part in a commit, for whoever ships it.
+    /// Returns the trace contexts to ship along with a commit.
     pub fn of_commit(&self, partition: PartitionId, last: Dot) -> Option<Vec<TraceContext>> {
         if self.committed_count.load(Ordering::Acquire) == 0 {
             return None;
@@ -251,7 +253,7 @@ impl Tracer {
         self.committed.lock().traces.get(&(partition, last)).cloned()
     }
 
-    /// A commit of another region that came at `received` is durable here.
+    /// Emits the apply span for a remote commit that arrived at `received` and is now durable.
     pub fn applied(&self, partition: PartitionId, last: Dot, commit: TraceContext, received: WallTime) {
         self.take(FinishedSpan {
             context: self.context_in(commit.trace),
@@ -268,7 +270,7 @@ impl Tracer {
         });
     }
 
-    /// The time, for those who begin something.
+    /// Returns the current time, for use as a span's start time.
     pub fn now(&self) -> WallTime {
         self.clock.now()
     }

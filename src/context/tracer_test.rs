@@ -1,4 +1,4 @@
-//! What is followed, and which spans a write leaves behind.
+//! Tests trace sampling and the spans emitted for a write.
 
 use super::*;
 use crate::model::ids::{Incarnation, ReplicaId};

@@ -1,4 +1,5 @@
-//! What a region shows of itself: plain data for the API, other nodes, `status` and metrics.
+//! Plain data types for query results and region state, used by the API, other nodes, `status` and
+//! metrics.
 
 use std::sync::Arc;
 
@@ -20,37 +21,37 @@ use crate::model::usage::NamespaceUsage;
 use crate::model::vector::VersionVector;
 use crate::ports::link::Credentials;
 
-/// What a request is answered, before a protocol shows it.
+/// The protocol-independent result of a request.
 #[derive(Debug, Serialize, Deserialize)]
 pub enum Answer {
-    /// What became of its writes.
+    /// The outcome of the request's writes.
     Written(WriteResult),
-    /// A register, a counter, a member of a set or a field of a map.
+    /// A register, counter, set member or map field.
     Row(Row),
     /// Members of a set.
     Members(MemberPage),
     /// Fields of a map.
     Fields(FieldPage),
-    /// Keys of one type.
+    /// Keys of one record type.
     Keys(ListingPage),
-    /// How a namespace is configured.
+    /// A namespace's configuration.
     Configuration(NamespaceConfiguration),
-    /// The namespaces that were configured or hold data, and how much they take.
+    /// Storage usage of every namespace that is configured or holds data.
     Namespaces(NamespaceUsage),
-    /// Entries of the conflict ledger, oldest first: keys and values as they are stored.
+    /// Conflict log entries, oldest first.
     Conflicts {
-        /// They.
+        /// Keys and values in their stored encoding.
         entries: Vec<(Bytes, Bytes)>,
-        /// There are more.
+        /// Whether more entries follow.
         is_cut: bool,
     },
-    /// By partition: the sum of its rows, and what it covers.
+    /// The digest and version vector of each partition.
     Digests(Vec<(PartitionId, DigestSum, VersionVector)>),
-    /// A version of an object, be it a delete marker; none if it is not there.
+    /// An object version, which may be a delete marker. `None` if it does not exist.
     Object(Option<ObjectView>),
-    /// An upload with some of its parts.
+    /// A multipart upload with a page of its parts.
     Upload(UploadView),
-    /// A listing of a bucket.
+    /// A page of a bucket listing.
     Objects(ObjectPage),
     /// A barrier was reached. The response's session token is the result.
     Barrier,
@@ -59,101 +60,99 @@ pub enum Answer {
 /// A version of an object.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ObjectView {
-    /// Its id, which may be `null`.
+    /// The version ID, which may be `null`.
     pub id: SubKey,
-    /// When it was written, and where.
+    /// Timestamp and origin of the write.
     pub written: Version,
-    /// What was written.
+    /// The object version as it was written.
     pub version: Arc<ObjectVersion>,
-    /// Its tags as they are now.
+    /// The current tags.
     pub tags: Vec<(String, String)>,
-    /// The same of its access control list; none where it was never given one.
+    /// The current access control list, or `None` if it was never set.
     pub acl: Option<String>,
 }
 
-/// An upload of an object.
+/// A multipart upload.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct UploadView {
-    /// When it was begun, and what the object will be. None if there is no such upload, or none any more, whatever parts are left.
+    /// The write that started the upload, and the metadata of the future object. `None` if the
+    /// upload does not exist or has ended, even if parts remain.
     pub begun: Option<(Version, Arc<ObjectVersion>)>,
-    /// In the order of their numbers.
+    /// Parts sorted by number.
     pub parts: Vec<UploadPartView>,
-    /// The number behind which it goes on; none at the end.
+    /// Part number after which the next page starts. `None` on the last page.
     pub next: Option<u32>,
 }
 
-/// A part of an upload.
+/// A part of a multipart upload.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct UploadPartView {
-    /// From 1 on.
+    /// Part number, starting at 1.
     pub number: u32,
-    /// When it was written, and where.
+    /// Timestamp and origin of the write.
     pub written: Version,
-    /// What it is.
     pub part: Arc<ObjectVersion>,
 }
 
-/// Some entries of a listing of a bucket.
+/// A page of a bucket listing.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ObjectPage {
-    /// In the order of their places: by name, and of versions of one key the newest first.
+    /// Entries sorted by name, with the versions of each key newest first.
     pub entries: Vec<ObjectEntry>,
-    /// Where to go on; none at the end.
+    /// Cursor for the next page. `None` on the last page.
     pub next: Option<ObjectPlace>,
 }
 
-/// An entry of a listing of a bucket.
+/// An entry in a bucket listing.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ObjectEntry {
-    /// Its name says the key or common prefix.
+    /// Position in the listing, which includes the key or common prefix.
     pub place: ObjectPlace,
-    /// What is there.
     pub shown: ListedObject,
 }
 
-/// What a listing of a bucket shows.
+/// The content of a bucket listing entry.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ListedObject {
-    /// Keys that begin alike.
+    /// A group of keys that share a prefix.
     CommonPrefix,
     /// A version of an object.
     Version {
-        /// What it is.
         summary: ObjectSummary,
-        /// Whether it is the current one.
+        /// Whether this is the object's current version.
         is_current: bool,
     },
-    /// An upload, whose id is that of the place.
+    /// A multipart upload. Its ID is part of the entry's position.
     Upload {
-        /// When it was begun, and where. None of one that has ended and has left parts behind, for whoever tidies up.
+        /// Timestamp and origin of the upload's start. `None` for an ended upload that is listed so
+        /// that its leftover parts can be cleaned up.
         begun: Option<Version>,
     },
 }
 
-/// Members of a set.
+/// A page of set members.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MemberPage {
-    /// In byte order.
+    /// Members in byte order.
     pub members: Vec<String>,
-    /// Where to go on; none at the end.
+    /// Cursor for the next page. `None` on the last page.
     pub next: Option<String>,
 }
 
-/// Fields of a map.
+/// A page of map fields.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FieldPage {
-    /// In byte order; values are JSON texts.
+    /// Field names and their JSON-encoded values, in byte order of the names.
     pub fields: Vec<(String, Bytes)>,
-    /// Where to go on; none at the end.
+    /// Cursor for the next page. `None` on the last page.
     pub next: Option<String>,
 }
 
 /// A key in a listing.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ListedKey {
-    /// The key.
     pub key: String,
-    /// Bytes of a register's value; members of a set or fields of a map; 0 for counters.
+    /// Value size in bytes for a register, element count for a set or map, and 0 for a counter.
     pub size: u64,
     /// A register's content type.
     pub content_type: Option<String>,
@@ -161,60 +160,58 @@ pub struct ListedKey {
     pub version: Option<Version>,
 }
 
-/// Keys of one type in a namespace.
+/// A page of keys of one record type in a namespace.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ListingPage {
-    /// In byte order.
+    /// Keys in byte order.
     pub keys: Vec<ListedKey>,
-    /// Where to go on; none at the end.
+    /// Cursor for the next page. `None` on the last page.
     pub next: Option<String>,
 }
 
-/// An entry of the conflict ledger.
+/// An entry in the conflict log.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ConflictView {
-    /// The record.
     pub record: RecordId,
-    /// The field, of a map.
+    /// The affected field, if the record is a map.
     pub field: Option<SubKey>,
-    /// What is visible instead.
+    /// The version that won the conflict.
     pub winner: Version,
-    /// What is not.
+    /// The version that was superseded.
     pub loser: Version,
-    /// When this region decided.
+    /// Time at which this region resolved the conflict.
     pub lost_at: WallTime,
-    /// Why.
     pub reason: LossReason,
-    /// The bytes that lost; none if a delete lost.
+    /// The losing value, or `None` if the losing write was a delete.
     pub value: Option<Bytes>,
 }
 
-/// A page of the conflict ledger.
+/// A page of the conflict log.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ConflictPage {
-    /// Oldest first.
+    /// Entries, oldest first.
     pub conflicts: Vec<ConflictView>,
-    /// Where to go on (opaque); none at the end.
+    /// Opaque cursor for the next page. `None` on the last page.
     pub next: Option<String>,
 }
 
 /// The state of a link to a peer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum LinkState {
-    /// Changes flow.
+    /// The link is connected and replicating.
     Up,
     /// There is no connection.
     Down,
-    /// An operator has stopped it, here or there.
+    /// An operator has paused the link on either side.
     Paused,
-    /// Stamps are too far in the future: nothing is taken until clocks agree again.
+    /// Timestamps are too far in the future. No changes are accepted until the clocks agree again.
     Quarantined,
-    /// The log no longer has what the peer needs: it must be brought up by a resync.
+    /// The peer needs a resync because the entries it is missing are no longer in the log.
     Resync,
 }
 
 impl LinkState {
-    /// The name in answers.
+    /// Returns the name used in API responses.
     pub fn name(self) -> &'static str {
         match self {
             Self::Up => "up",
@@ -226,66 +223,62 @@ impl LinkState {
     }
 }
 
-/// A peer region, as seen from here.
+/// The state of a peer region as observed by this node.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct PeerView {
-    /// The peer.
     pub region: RegionId,
-    /// What it is worth, as far as this region can tell.
+    /// The peer's health as observed from this region.
     pub state: RegionState,
-    /// The link to it.
     pub link: LinkState,
-    /// Round-trip time; none while there is no connection.
+    /// Round-trip time, or `None` while disconnected.
     pub rtt_ms: Option<f64>,
-    /// How far this region's view of the peer is behind; 0 when idle and caught up.
+    /// Replication lag of this region behind the peer. 0 when idle and caught up.
     pub lag_ms: u64,
-    /// Changes of the peer that it has told of and this region has not applied.
+    /// Number of changes that the peer has reported and this region has not applied.
     pub behind_changes: u64,
-    /// How long it takes until they are applied, at the pace of the last seconds; none when nothing is missing or it does
-    /// not become less.
+    /// Estimated time to catch up, based on the last few seconds. `None` if already caught up or if
+    /// the gap is not shrinking.
     pub catch_up_ms: Option<u64>,
-    /// Changes of this region that the peer has not acknowledged.
+    /// Number of local changes that the peer has not acknowledged.
     pub backlog_changes: u64,
-    /// How improbable the peer's silence is: 10^-phi; none while it was never heard.
+    /// Phi accrual suspicion level: a gap this long between messages has probability 10^-phi.
+    /// `None` before the first message.
     pub phi: Option<f64>,
-    /// When the peer's certificate expires, if it was seen.
+    /// Expiry time of the peer's certificate, if known.
     pub certificate_expires: Option<std::time::SystemTime>,
-    /// The last thing that went wrong on the link.
+    /// The most recent error on the link.
     pub last_error: Option<String>,
 }
 
 /// The state of a node and its links.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct StatusView {
-    /// The cluster.
     pub cluster: ClusterName,
-    /// This region.
     pub region: RegionId,
-    /// Its incarnation.
+    /// The region's incarnation.
     pub incarnation: u32,
-    /// This node.
     pub node: NodeId,
-    /// Its software version.
+    /// The node's software version.
     pub version: String,
-    /// What it is worth.
+    /// The region's health state.
     pub state: RegionState,
-    /// For how long it has been so.
+    /// Time spent in the current state.
     pub state_for_ms: u64,
-    /// Why it is not healthy.
+    /// Reasons why the region is not healthy.
     pub reasons: Vec<String>,
-    /// Partitions of the cluster.
+    /// Number of partitions in the cluster.
     pub partitions: u16,
-    /// Bytes that the partition logs hold.
+    /// Total size of the partition logs.
     pub log_bytes: u64,
-    /// About how many chunks of objects it lacks that its rows need.
+    /// Estimated number of referenced chunks that are missing on this node.
     pub missing_chunks: u64,
-    /// About how many bytes these have.
+    /// Estimated total size of the missing chunks.
     pub missing_bytes: u64,
-    /// What this node shows to others, and whom it trusts.
+    /// This node's certificate and trusted CAs.
     pub credentials: Credentials,
-    /// The nodes of this region, as this one sees them.
+    /// The nodes of this region, as observed by this node.
     pub nodes: Vec<RegionNodeStatus>,
-    /// The partitions that no node of this region leads.
+    /// Partitions without a leader in this region.
     pub leaderless: Vec<Leaderless>,
     /// The other regions.
     pub peers: Vec<PeerView>,
@@ -294,51 +287,52 @@ pub struct StatusView {
 /// The digest of a region.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DigestView {
-    /// Over all partitions.
+    /// Root hash over all partitions.
     pub root: [u8; 32],
-    /// By partition: the sum of its rows, and what it covers.
+    /// The digest and version vector of each partition.
     pub partitions: Vec<(DigestSum, VersionVector)>,
 }
 
-/// Why requests that clients mark as less important are refused.
+/// The reason why low-priority requests are being shed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Shedding {
     /// The region's state.
     pub state: RegionState,
-    /// When to try again, in seconds: sooner it cannot be over.
+    /// Minimum time until load shedding can end.
     pub retry_after_seconds: u64,
 }
 
-/// Health, for probes.
+/// Health report for probes.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct HealthView {
-    /// This node serves requests.
+    /// Whether this node is serving requests.
     pub ready: bool,
-    /// This region should receive traffic.
+    /// Whether this region should receive traffic.
     pub region_serves: bool,
-    /// This node is about to shut down: it finishes what it has, and should get nothing more.
+    /// Whether this node is about to shut down. It completes in-flight requests but should receive
+    /// no new ones.
     pub is_leaving: bool,
     /// The region's state.
     pub state: RegionState,
-    /// Why not, or why only in part.
+    /// Reasons why service is unavailable or degraded.
     pub reasons: Vec<String>,
 }
 
-/// What a node of a region is, to the region.
+/// The membership state of a node in its region.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum NodeState {
-    /// It votes and leads where it is placed.
+    /// The node votes in and may lead the partitions placed on it.
     Active,
-    /// It leads nothing.
+    /// The node leads no partitions.
     Drained,
-    /// It is being removed.
+    /// The node is being removed.
     Leaving,
-    /// The configuration has it, and the region does not.
+    /// The node is configured but has not been added to the region.
     NotAdded,
 }
 
 impl NodeState {
-    /// Its name in answers.
+    /// Returns the name used in API responses.
     pub fn name(self) -> &'static str {
         match self {
             Self::Active => "active",
@@ -349,36 +343,33 @@ impl NodeState {
     }
 }
 
-/// A node of a region.
+/// A node's membership state and partition counts.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RegionNodeView {
-    /// Which.
     pub node: NodeId,
-    /// What it is to the region.
     pub state: NodeState,
-    /// The incarnation of its data folder that is a member; none of those that are none.
+    /// Incarnation of the member's data directory, or `None` if the node is not a member.
     pub incarnation: Option<Incarnation>,
-    /// Whether the node that answers hears it.
+    /// Whether the node is reachable from the responding node.
     pub is_reached: bool,
-    /// Partitions that it has, or is getting.
+    /// Number of partitions that the node holds or is receiving.
     pub copies: u16,
-    /// Partitions in which it votes.
+    /// Number of partitions in which the node is a voter.
     pub votes: u16,
-    /// Partitions that it leads, as far as the node that answers knows.
+    /// Number of partitions that the node leads, according to the responding node.
     pub leads: u16,
 }
 
 /// The nodes of a region.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct NodesView {
-    /// Which region.
     pub region: RegionId,
-    /// How many nodes are to vote for each partition.
+    /// Target number of voters per partition.
     pub replication_factor: usize,
-    /// Partitions of the cluster.
+    /// Number of partitions in the cluster.
     pub partitions: u16,
-    /// Partitions whose members are as they should be.
+    /// Number of partitions whose membership matches the target placement.
     pub settled: u16,
-    /// In the order of their names.
+    /// Nodes sorted by ID.
     pub nodes: Vec<RegionNodeView>,
 }

@@ -1,5 +1,7 @@
-//! The keys of clients: makes, changes and shows them, and writes them again where somebody else has changed them. Each is a register of
-//! `_iam`, which only this file writes: for ever, so that no name is used twice.
+//! Creates, updates and lists access keys, and restores key records that were tampered with.
+//!
+//! Each key is a register in `_iam`, and all writes to that namespace go through this module. Key
+//! records are never deleted, so that no ID is reused.
 
 use std::time::Duration;
 
@@ -27,54 +29,55 @@ use crate::model::session::{Consistency, SessionToken};
 use crate::ports::clock::Clock as _;
 use crate::wire::access_key;
 
-/// How often keys are looked for that have to be written again.
+/// Interval between checks for key records that must be restored.
 const LOOK_INTERVAL: Duration = Duration::from_secs(1);
-/// How long a change is waited for that whoever asks knows of.
+/// Maximum wait for the changes covered by the caller's session token.
 const SESSION_TIMEOUT: Duration = Duration::from_millis(200);
 
-/// A key as operators see it.
+/// An access key as shown to operators.
 #[derive(Debug)]
 pub(crate) struct AccessKeyView {
     pub(crate) id: AccessKeyId,
     pub(crate) key: AccessKey,
-    /// Regions that are not known to go by it as it is now.
+    /// Regions that are not known to have the key's current state.
     pub(crate) unconfirmed: Vec<UnconfirmedRegion>,
 }
 
-/// See [`AccessKeyView::unconfirmed`].
+/// A region that may not have the current state of an access key.
 #[derive(Debug)]
 pub(crate) struct UnconfirmedRegion {
     pub(crate) region: RegionId,
     pub(crate) is_heard: bool,
-    /// It may never know the key.
+    /// Whether the region has a different `auth.key`, in which case it may never accept the key.
     pub(crate) has_other_auth_key: bool,
 }
 
-/// A key that was made or changed.
+/// The result of creating or updating an access key.
 pub(crate) struct ChangedAccessKey {
     pub(crate) id: AccessKeyId,
     pub(crate) revision: u64,
-    /// Its new secret, which is told only now.
+    /// The new secret, if any. It is returned only once.
     pub(crate) secret: Option<String>,
-    /// Has seen the change. Its revision would not tell it from one that another region has made at the same time.
+    /// Session token that covers the change. The revision alone cannot distinguish it from a
+    /// concurrent change in another region.
     pub(crate) session: SessionToken,
 }
 
 impl LocalRegion {
-    /// What whoever has changed a key is told.
+    /// Builds the result for a key that was just written.
     fn changed(&self, id: AccessKeyId, key: &AccessKey, secret: Option<String>) -> ChangedAccessKey {
         let session = self.seen(PartitionScope::Partition(SYSTEM_PARTITION), true);
         ChangedAccessKey {
             id,
             revision: key.revision,
             secret,
-            // It fails only where rows are read.
+            // Building the token can fail only when rows are read.
             session: session.unwrap_or_default(),
         }
     }
 
-    /// The keys that an admin governs, as this node knows them. Where it lacks what whoever asks has seen, its own region is among those that may
-    /// not go by them.
+    /// Lists the keys that `admin` manages, from this node's cache. If the node has not caught up
+    /// with the caller's session token, the local region is reported as unconfirmed.
     pub(crate) async fn access_keys(
         &self,
         admin: &Grant,
@@ -82,7 +85,8 @@ impl LocalRegion {
         admission: Option<&Admission>,
     ) -> Vec<AccessKeyView> {
         let (context, scope) = (self.context(), PartitionScope::Partition(SYSTEM_PARTITION));
-        // Another node of this region may have changed some. What is known here is better than nothing.
+        // Another node of this region may have changed keys. On failure, fall back to the local
+        // state.
         let _ = self.catch_up_with_region(scope).await;
         let has_seen = seen.is_empty()
             || timeout(SESSION_TIMEOUT, self.wait_for_session(scope, seen, None))
@@ -122,7 +126,8 @@ impl LocalRegion {
         .collect()
     }
 
-    /// Makes a key for an admin, who governs such keys.
+    /// Creates an access key. The caller must have checked that `admin` may manage keys with this
+    /// grant.
     pub(crate) async fn make_access_key(
         &self,
         admin: &Grant,
@@ -151,7 +156,7 @@ impl LocalRegion {
         Ok(self.changed(id, &key, Some(secret)))
     }
 
-    /// Gives a key another secret; the last one stays good for a while.
+    /// Gives a key a new secret. The previous secret remains valid for `overlap`.
     pub(crate) async fn rotate_access_key(
         &self,
         admin: &Grant,
@@ -167,7 +172,7 @@ impl LocalRegion {
         Ok(self.changed(id, &key, Some(secret)))
     }
 
-    /// Changes what the holder of a key may do, or how often.
+    /// Updates a key's permissions or rate limit.
     pub(crate) async fn change_access_key(
         &self,
         admin: &Grant,
@@ -180,7 +185,7 @@ impl LocalRegion {
         Ok(self.changed(id, &key, None))
     }
 
-    /// Ends a key for good, also if it has ended.
+    /// Revokes a key permanently. Idempotent.
     pub(crate) async fn revoke_access_key(
         &self,
         admin: &Grant,
@@ -194,8 +199,10 @@ impl LocalRegion {
         Ok(self.changed(id, &key, None))
     }
 
-    /// Writes records of keys again that somebody has changed who has no `auth.key`; for ever. Nodes that run know what the keys were, those
-    /// that start later would not. Of several nodes of a region the one does it that leads the partition of the keys.
+    /// Background loop that restores key records modified without `auth.key`.
+    ///
+    /// Running nodes still have the valid keys in memory, but nodes that start later would not.
+    /// Only the leader of the system partition restores records.
     pub(super) async fn tend_access_keys(&self) {
         let context = self.context();
         if context.access.rules.auth_key.is_none() {
@@ -229,7 +236,7 @@ impl LocalRegion {
         })
     }
 
-    /// What a key is, and its record. To an admin who does not govern it there is none.
+    /// Reads a key and its stored row. A key that `admin` does not manage is reported as not found.
     async fn stored_access_key(
         &self,
         admin: &Grant,
@@ -242,7 +249,7 @@ impl LocalRegion {
         };
         let key = match self.context().access.read(id, &row) {
             Ok((key, _)) => key.filter(|key| admin.governs(&key.grant)),
-            // Nor can be read whose it is.
+            // The owner of an unreadable record is unknown, so hide the record from tenants.
             Err(_) if admin.tenant.is_some() => None,
             Err(error) => {
                 return Err(RegionError::Conflict(format!(
@@ -258,7 +265,7 @@ impl LocalRegion {
         Ok((key, row))
     }
 
-    /// The same of a key that may be changed.
+    /// Reads a key and its stored row for an update. Fails if the key was revoked.
     async fn living_access_key(
         &self,
         admin: &Grant,
@@ -272,7 +279,7 @@ impl LocalRegion {
         Ok((key, row))
     }
 
-    /// Writes a key in the place of what was read of it.
+    /// Signs and writes a key, provided that its row still matches `read`.
     async fn write_access_key(
         &self,
         id: AccessKeyId,
@@ -283,7 +290,7 @@ impl LocalRegion {
         self.write_iam(access_key::record_of(id), payload, read).await
     }
 
-    /// Writes a record of `_iam` in the place of what was read of it.
+    /// Writes an `_iam` record, provided that its row still matches `read`.
     pub(super) async fn write_iam(
         &self,
         record: RecordId,
@@ -295,7 +302,7 @@ impl LocalRegion {
             payload,
             expires_at: None,
         };
-        // What another region writes at the same time stays beside it, and counts, too.
+        // A concurrent write in another region is kept as a sibling and also takes effect.
         let context = Some(read.versions().iter().map(RegisterVersion::version).collect());
         let precondition = match read.entity_tag(self.context().clock.now()) {
             Some(tag) => Precondition::Matches(vec![tag]),
@@ -316,7 +323,8 @@ impl LocalRegion {
         }
     }
 
-    /// Keys are changed however much there is to do: one that was stolen may be why.
+    /// Executes an action on `_iam`, bypassing admission limits. Keys must remain manageable under
+    /// overload, which a stolen key may be causing.
     pub(super) async fn ask_iam(&self, action: Action) -> Result<Answer, RegionError> {
         let admission = Admissions::default().admit(0, self.context().groups.expelled())?;
         let request = Request {
@@ -327,10 +335,11 @@ impl LocalRegion {
     }
 }
 
-/// Whether an admin may make one more key, who governs so many, where so many of all were not revoked.
+/// Checks that `admin` may create another key. `governed` counts the keys that the admin manages,
+/// and `living` counts all unrevoked keys in the cluster.
 fn check_count(admin: &Grant, governed: usize, living: usize) -> Result<(), RegionError> {
     let is_of_tenant = admin.tenant.is_some();
-    // `>=`, here and below: this one would be one more.
+    // Both checks use `>=` because the counts exclude the new key.
     if is_of_tenant && governed >= limits::TENANT_KEYS_MAX {
         return Err(RegionError::Conflict(format!(
             "your tenant has reached its limit of {} access keys, including revoked ones: \
@@ -338,7 +347,8 @@ fn check_count(admin: &Grant, governed: usize, living: usize) -> Result<(), Regi
             limits::TENANT_KEYS_MAX
         )));
     }
-    // The last quarter is for the cluster, or a few tenants could keep its admins from making any.
+    // The last quarter is reserved, so that a few tenants cannot prevent cluster admins from
+    // creating keys.
     let most = match is_of_tenant {
         true => limits::ACCESS_KEYS_MAX / 4 * 3,
         false => limits::ACCESS_KEYS_MAX,

@@ -1,4 +1,5 @@
-//! Tells all nodes how the audit log of this one ends, so that what is cut off its files is missed: its last line is a record of `_iam`.
+//! Replicates the last line of this node's audit log as an `_iam` record, so that truncation of the
+//! log files can be detected.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -24,10 +25,10 @@ use crate::wire::keys::names::Listing;
 const INTERVAL: Duration = Duration::from_millis(limits::AUDIT_HEAD_INTERVAL_MS);
 
 impl LocalRegion {
-    /// The last lines of the audit logs of all nodes, as this one was told.
+    /// Returns the last published audit log line of every node, as replicated to this node.
     pub(crate) async fn audit_heads(&self) -> Result<Vec<String>, RegionError> {
         let (context, partition) = (self.context(), SYSTEM_PARTITION);
-        // What is known here is better than nothing.
+        // On failure, fall back to the local state.
         let _ = self
             .catch_up_with_region(PartitionScope::Partition(partition))
             .await;
@@ -51,7 +52,7 @@ impl LocalRegion {
         Ok(heads)
     }
 
-    /// Tells them the last line each minute, if there was one; for ever.
+    /// Background loop that publishes the last audit log line once a minute if it has changed.
     pub(super) async fn tend_audit_head(&self) {
         let Some(log) = &self.context().audit else {
             return;
@@ -74,7 +75,10 @@ impl LocalRegion {
         }
     }
 
-    /// `is_first`: since the start of this node, which may have found other files than it has written.
+    /// Publishes `line` as this node's audit log head.
+    ///
+    /// On the first call after startup (`is_first`), also checks that the log still contains the
+    /// previously published head, because the files may have changed while the node was down.
     async fn tell_audit_head(
         &self,
         log: &Arc<AuditLog>,
@@ -106,7 +110,8 @@ impl LocalRegion {
     }
 }
 
-/// What a record says; several lines where two regions have written it at once.
+/// Returns the lines stored in a head record. There are several if regions wrote the record
+/// concurrently.
 fn lines_in(row: &RegisterRow) -> Vec<String> {
     let contents = row
         .versions()

@@ -1,8 +1,9 @@
-//! Buckets: which there are, and how one goes. The home region of a bucket alone makes and removes it, as all of its configuration.
+//! Bucket listing and deletion. Only a bucket's home region creates, configures and deletes it.
 //!
-//! A bucket goes only when it is empty in all regions: none is deleted while one of them cannot say what it has. After the bucket is gone, and all have
-//! heard of it, they are asked once more, since an object may have come in between, and the bucket is put back then, unless somebody has made it anew.
-//! A write that is still in flight when the bucket is deleted is rejected (decision 0054).
+//! A bucket can be deleted only if every region confirms that it is empty. Because an object may
+//! arrive in between, the check is repeated after all regions have applied the deletion. If that
+//! check fails, the bucket is restored, unless it has been re-created. A write that is still in
+//! flight when the bucket is deleted is rejected (decision 0054).
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -22,10 +23,11 @@ use crate::model::request::{Action, Query, Request};
 use crate::model::session::Consistency;
 use crate::wire::namespace::StoredSetting;
 
-/// How long regions may take to say whether a bucket is empty. They are asked twice while a client waits.
+/// Timeout for checking that a bucket is empty in all regions. One client request runs the check
+/// twice.
 const LOOK_TIMEOUT: Duration = Duration::from_millis(limits::REQUEST_TIMEOUT_MS_DEFAULT / 3);
 
-/// Why the configuration of a bucket was not changed.
+/// Converts a rejected bucket configuration change into a region error.
 pub(super) fn refused(refusal: BucketRefusal) -> RegionError {
     let why = refusal.to_string();
     match refusal {
@@ -36,18 +38,19 @@ pub(super) fn refused(refusal: BucketRefusal) -> RegionError {
 }
 
 impl LocalRegion {
-    /// The buckets of the cluster, as far as this node has heard, in the order of their names.
+    /// Returns all buckets known to this node, sorted by name.
     pub fn buckets(&self) -> Vec<(Namespace, Arc<Bucket>)> {
         self.context().namespaces.buckets()
     }
 
-    /// The region that has the records of an upload; none where that has left the cluster.
+    /// Returns the region that owns a multipart upload's records, or `None` if that region has left
+    /// the cluster.
     pub fn upload_region(&self, id: &str) -> Option<RegionId> {
         let (_, regions) = self.cluster();
         object::upload_region(id).filter(|region| regions.contains(region))
     }
 
-    /// Refuses what a bucket cannot be, and to delete one that is not empty.
+    /// Rejects an invalid bucket configuration or the deletion of a non-empty bucket.
     pub(super) async fn check_bucket(
         &self,
         namespace: &Namespace,
@@ -69,7 +72,8 @@ impl LocalRegion {
         }
     }
 
-    /// Looks once more when a bucket was deleted, and puts it back where it was not empty.
+    /// Repeats the emptiness check after a bucket was deleted, and restores the bucket if the check
+    /// fails.
     pub(super) async fn check_deleted(
         &self,
         namespace: &Namespace,
@@ -88,7 +92,8 @@ impl LocalRegion {
             let tags = self.configuration_tags(namespace).await?;
             let namespaces = &self.context().namespaces;
             if namespaces.read(namespace, |known| known.bucket.is_some()) {
-                // Somebody has made it anew. What is in it is theirs, and no owner or policy of old may come back.
+                // The bucket was re-created. Its contents belong to the new owner, and the old
+                // owner and policy must not be restored.
                 return Ok(());
             }
             let bucket = Some(deleted);
@@ -131,7 +136,7 @@ impl LocalRegion {
         }
     }
 
-    /// What simulated clients and tests ask, who have no protocol.
+    /// Admits and executes a request without a protocol layer, for simulated clients and tests.
     #[cfg(any(test, feature = "simulation"))]
     pub async fn ask(&self, request: &Request) -> Result<Answer, RegionError> {
         let admission = self.admit(0, None)?;

@@ -1,6 +1,8 @@
-//! Chunks of objects, on this node and on others: who is to have them, who can be asked for them, and what nodes are answered.
+//! Placement, storage and retrieval of object chunks across nodes, and the handler for chunk
+//! requests from peers.
 //!
-//! The nodes of a region store chunks for each other. Other regions only get them, by their hashes (decision 0034).
+//! Nodes accept chunk writes only from their own region. Other regions fetch chunks by hash
+//! (decision 0034).
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -33,21 +35,22 @@ use crate::region::asking::AskedInVain;
 use crate::wire::requests::{ChunkRequest, PeerRequest, decode_answer, encode_answer};
 
 const TIMEOUT: Duration = Duration::from_millis(limits::CHUNK_TIMEOUT_MS);
-/// Nodes of another region that are asked for a chunk, who leads its partition first: the others may be getting it from there.
+/// Maximum number of nodes to try per remote region. The partition leader comes first, because the
+/// other nodes may still be fetching the chunk from it.
 const NODES_ASKED: usize = 3;
-/// How long the last nodes may still take for a chunk that a majority has: one that is much slower gets it later, and must not hold up the uploads
-/// that wait for its place.
+/// Extra time for the remaining nodes once a majority has stored a chunk. A slower node fetches the
+/// chunk later, so that it does not block uploads waiting for the permit.
 const LATE: Duration = Duration::from_secs(1);
 
-/// A node that may have chunks.
+/// A node from which chunks can be fetched.
 pub(crate) enum ChunkSource {
-    /// Of this region.
+    /// A node in this region.
     Node(NodeId),
-    /// Of another one.
+    /// A connection to a node in another region.
     Link(Arc<dyn Connection>),
 }
 
-/// Nothing was stored, or it cannot be read now.
+/// Maps a failed chunk read or write to an unavailability error.
 fn unavailable(error: &ChunkError) -> RegionError {
     RegionError::unavailable(error.to_string())
 }
@@ -56,12 +59,12 @@ fn no_answer(error: CallError) -> RegionError {
     RegionError::unavailable(error.reason)
 }
 
-/// What another node has answered about chunks.
+/// Decodes a peer's response to a chunk request.
 fn decode<T: DeserializeOwned>(answered: Result<Bytes, CallError>) -> Result<T, RegionError> {
     decode_answer::<Result<T, RegionError>>(&answered.map_err(no_answer)?)?
 }
 
-/// The chunk that a majority of so many nodes says it has stored.
+/// Waits until a majority of `nodes` nodes report storing the same chunk, and returns its ID.
 async fn stored_by_majority(
     nodes: usize,
     mut stored: mpsc::Receiver<Result<ChunkId, RegionError>>,
@@ -73,7 +76,7 @@ async fn stored_by_majority(
             Ok(_) => {}
             Err(error) => failed = Some(error),
         }
-        // `>`: the first time that it is so.
+        // Return as soon as there is a strict majority.
         if let Some(chunk) = chunk.filter(|_| count > nodes / 2) {
             return Ok(chunk);
         }
@@ -84,7 +87,7 @@ async fn stored_by_majority(
 }
 
 impl LocalRegion {
-    /// The nodes of this region that are to have the chunks of a partition.
+    /// Returns the nodes in this region that should store a partition's chunks.
     pub(crate) fn chunk_holders(&self, partition: PartitionId) -> Vec<NodeId> {
         match &self.parts.groups {
             Some(groups) => groups.planned_voters(partition),
@@ -92,8 +95,10 @@ impl LocalRegion {
         }
     }
 
-    /// Who can be asked for chunks of a partition: those who are to have it, then all others of this region, where it may have been before. Other
-    /// regions, if they may be asked, come behind them, the nearest first.
+    /// Returns the sources for a partition's chunks in order of preference.
+    ///
+    /// The partition's replicas come first, followed by the region's other nodes, which may have
+    /// held it earlier. If `is_abroad` is set, other regions follow, nearest first.
     pub(crate) fn chunk_sources(&self, partition: PartitionId, is_abroad: bool) -> Vec<ChunkSource> {
         let context = &self.parts.context;
         let groups = self.parts.groups.as_ref();
@@ -145,8 +150,9 @@ impl LocalRegion {
         decode(question::ask(connection.as_ref(), request, TIMEOUT).await)
     }
 
-    /// Gets chunks of another node, in the order of the ids: none where it lacks one. It may answer for the first ones only, but for one at
-    /// least.
+    /// Fetches and verifies chunks from another node. Results are in the order of `ids`, with
+    /// `None` for chunks that the node does not have. They may cover only a non-empty prefix of
+    /// `ids`.
     pub(crate) async fn get_chunks(
         &self,
         source: &ChunkSource,
@@ -157,7 +163,7 @@ impl LocalRegion {
         let chunks: Vec<Option<Bytes>> =
             decode(question::download(connection.as_ref(), request, TIMEOUT).await)?;
         let ids = ids.to_vec();
-        // Hashing a megabyte takes a third of a millisecond.
+        // Hashing takes about 0.3 ms per megabyte, so it runs as blocking work.
         let check = move || {
             let is_answer = (1..=ids.len()).contains(&chunks.len());
             let verify = |(id, bytes): (ChunkId, Option<Bytes>)| {
@@ -173,7 +179,7 @@ impl LocalRegion {
         checked.ok().flatten().ok_or_else(wrong)
     }
 
-    /// Which of the chunks a node has, be it this one.
+    /// Returns, for each chunk, whether `source` has it. The source may be this node.
     pub(crate) async fn which_chunks(
         &self,
         source: &ChunkSource,
@@ -195,8 +201,9 @@ impl LocalRegion {
         stored.has(ids).await.map_err(|error| unavailable(&error))
     }
 
-    /// Those of the chunks that other nodes of this region need and have not got yet, such as those that have taken over a partition from this one.
-    /// Who is there and does not answer may lack all of them.
+    /// Returns the chunks among `ids` that other nodes in this region still need, for example after
+    /// taking over a partition from this node. A reachable node that fails to respond is assumed to
+    /// need all of them.
     pub(crate) async fn lacked_by_others(&self, ids: &[ChunkId]) -> BTreeSet<ChunkId> {
         self.claimed_by_others(ids, ChunkRequest::Lacks).await
     }
@@ -265,8 +272,10 @@ impl LocalRegion {
         })
     }
 
-    /// Begins to have some nodes of this region store a chunk. What is returned ends when a majority of them has it durably. The others go on for a
-    /// moment; when all have ended, the place is given back.
+    /// Starts storing a chunk on `holders`.
+    ///
+    /// The returned future resolves once a majority has stored the chunk durably. The remaining
+    /// writes get a short grace period, and the permit is released when all have ended.
     pub(crate) fn store_chunk(
         self: &Arc<Self>,
         holders: &[NodeId],
@@ -296,14 +305,15 @@ impl LocalRegion {
                 };
                 tokio::select! {
                     biased;
-                    // Nobody may be waiting any more.
+                    // The receiver may already be dropped.
                     put = putting => drop(told.send(put).await),
                     () = late => {}
                 }
                 drop(place);
             });
         }
-        // A task of its own: an upload waits for other chunks first, and the last nodes must hear that a majority is there.
+        // Count in a separate task. The upload awaits earlier chunks first, but the grace period
+        // must start as soon as a majority is reached.
         let counting = tokio::spawn(stored_by_majority(holders.len(), stored));
         async move {
             match counting.await {
@@ -326,12 +336,13 @@ impl LocalRegion {
         self.keep_chunk(chunk).await
     }
 
-    /// Stores a chunk on this node. What it names, if it is a manifest, and is not here, is got from others soon.
+    /// Stores a chunk on this node. For a manifest, also schedules a fetch of any missing chunks
+    /// that it references.
     pub(crate) async fn keep_chunk(&self, chunk: Chunk) -> Result<ChunkId, RegionError> {
         let context = Arc::clone(&self.parts.context);
         let unsynced = mutation::is_on(Mutation::AnswerBeforeChunk).then(|| chunk.id());
-        // A task of its own, since whoever has sent it may go: a manifest that is stored all the same must have its references, and what it names
-        // must be looked for.
+        // Spawned to survive cancellation by the sender. Once a manifest is stored, its references
+        // must be indexed and the referenced chunks fetched.
         let keeping = tokio::spawn(async move {
             context.sweeps.protect(context.chunks.stored(), &[chunk.id()]);
             let (id, named) = context.chunks.put(chunk).await?;
@@ -350,7 +361,8 @@ impl LocalRegion {
         }
     }
 
-    /// A chunk of this node; none if it is not here. One that is damaged is not, and is got from others soon.
+    /// Reads a local chunk. Returns `None` if it is missing or unreadable. A corrupt chunk is
+    /// scheduled to be fetched again.
     pub(crate) async fn own_chunk(&self, id: ChunkId) -> Option<Bytes> {
         let context = &self.parts.context;
         match context.chunks.stored().get(id).await {
@@ -395,16 +407,18 @@ impl LocalRegion {
         }
     }
 
-    /// As many of the chunks as have the length of one, and the last one.
+    /// Reads the requested chunks in order until their total size reaches the maximum chunk size,
+    /// and returns the encoded response.
     async fn give_chunks(&self, ids: &[ChunkId]) -> Result<Bytes, RegionError> {
-        // Also where this node was removed from its region: what it gives is right, and others may lack it.
+        // Serve chunks even if this node was removed from its region. They are still valid, and
+        // other nodes may be missing them.
         let admission = self.parts.context.admissions.admit(0, None)?;
         let (mut chunks, mut bytes) = (Vec::new(), 0);
         for id in ids {
             let chunk = self.own_chunk(*id).await;
             bytes += chunk.as_ref().map_or(0, Bytes::len);
             chunks.push(chunk);
-            // `>=`: a long one goes alone.
+            // With `>=`, a full-size chunk ends the response.
             if bytes >= limits::CHUNK_BYTES_MAX {
                 break;
             }

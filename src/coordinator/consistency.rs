@@ -1,5 +1,5 @@
-//! The guarantee of one request: what its level, its session, its bound on staleness and the home of its namespace demand, before
-//! and after it runs on this node.
+//! Enforces a request's consistency guarantees before and after it runs on this node: consistency
+//! level, session token, staleness bound and home region.
 
 use std::time::Duration;
 
@@ -18,22 +18,24 @@ use crate::model::request::{Action, Query};
 use crate::model::session::Consistency;
 use crate::region::Reliance;
 
-/// A session that may be answered elsewhere waits here no longer than this.
+/// Maximum wait for a session's changes before falling back to another region, if the request
+/// allows that.
 const FALLBACK_TIMEOUT: Duration = Duration::from_millis(250);
-/// How long a request waits for what other nodes of this region know of its home, before it goes to the one that is known here.
+/// Maximum wait for the region's latest namespace configuration before a request is forwarded to
+/// the cached home region.
 const NEWS_TIMEOUT: Duration = Duration::from_millis(250);
-/// How often staleness is measured while it is too high.
+/// Interval between checks while staleness exceeds its bound.
 const STALENESS_POLL: Duration = Duration::from_millis(5);
 
-/// Where a request runs.
+/// The routing decision for a request.
 pub(super) enum Entered<'a> {
-    /// On this node.
+    /// Execute on this node.
     Here(Guard<'a>),
-    /// Not here.
+    /// Forward to another node or region.
     Forward(Target),
 }
 
-/// Who may act for a namespace.
+/// The location of a namespace's home region.
 enum Home {
     Here(AtHome),
     At(RegionId),
@@ -42,16 +44,17 @@ enum Home {
 /// Held while a request runs on this node.
 pub(super) struct Guard<'a> {
     execution: &'a Execution<'a>,
-    /// The right to act as the home of the namespace, where that matters.
+    /// Permission to act as the namespace's home region, if the request needs it.
     home: Option<AtHome>,
-    /// See [`holding`](crate::coordinator::LocalRegion::holding).
+    /// Value of [`holding`](crate::coordinator::LocalRegion::holding) on entry, used to detect that
+    /// the local replica was dropped.
     held: u64,
-    /// How old what is read can be, and when that was measured.
+    /// Upper bound on the staleness of the read, and the time at which it was measured.
     staleness: Option<(Duration, Instant)>,
 }
 
 impl<'a> Guard<'a> {
-    /// Finds out where a request runs. Where that is here, waits until it may.
+    /// Routes a request. If it runs on this node, waits until its consistency requirements are met.
     pub(super) async fn enter(execution: &'a Execution<'a>) -> Result<Entered<'a>, RegionError> {
         let (region, request, scope) = (execution.region, execution.request, execution.scope);
         let namespaces = &region.context().namespaces;
@@ -59,7 +62,8 @@ impl<'a> Guard<'a> {
         let authority = |way| Ok(Entered::Forward(Target::Authority(way)));
         let other = request.region.filter(|other| *other != region.region());
         loop {
-            // Before anything else: how the namespace is configured may be among what is not here.
+            // Check for a resync first, because the namespace configuration itself may still be
+            // missing.
             if let Some(filled) = execution.wait_until_filled().await? {
                 return elsewhere(Way::new(
                     other.unwrap_or(filled),
@@ -69,8 +73,8 @@ impl<'a> Guard<'a> {
             if let Some(way) = region.decided_elsewhere(request) {
                 return elsewhere(way);
             }
-            // Strong requests, and writes of namespaces that are written at home, belong to the home region. What only one region has is read where it
-            // is written.
+            // Strong requests go to the home region, as do writes to namespaces in home-write mode.
+            // Data that belongs to one region is read where it is written.
             let follows_writes = request.is_write() || request.region.is_some();
             let is_for_home = execution.level == Some(Consistency::Strong)
                 || (follows_writes && namespaces.read(&request.namespace, |known| known.writes_at_home));
@@ -113,7 +117,8 @@ impl<'a> Guard<'a> {
         }
     }
 
-    /// Where a write runs: the leader of its partition makes it, and has nothing left to wait for.
+    /// Routes a write to its partition leader. All waits are complete, so the leader can execute it
+    /// immediately.
     fn at_leader(self) -> Result<Entered<'a>, RegionError> {
         let context = self.execution.region.context();
         let leader = context.groups.leader(self.execution.scope.only());
@@ -126,7 +131,8 @@ impl<'a> Guard<'a> {
         }
     }
 
-    /// What its writes rely on.
+    /// Returns whether the request's writes depend on this region being the home region or only on
+    /// the partition.
     pub(super) fn reliance(&self) -> Reliance {
         match self.home {
             Some(_) => Reliance::Home,
@@ -134,8 +140,8 @@ impl<'a> Guard<'a> {
         }
     }
 
-    /// Waits for what the session has seen, and of reads for what the level and the bound on staleness ask for; or names a region that
-    /// can answer instead.
+    /// Waits until the session token, consistency level and staleness bound are satisfied. Returns
+    /// `Some` if that region should serve the request instead.
     async fn wait(&mut self) -> Result<Option<RegionId>, RegionError> {
         let (execution, request) = (self.execution, self.execution.request);
         let (region, scope, deadline) = (execution.region, execution.scope, execution.deadline);
@@ -143,7 +149,7 @@ impl<'a> Guard<'a> {
             return Ok(None);
         }
         if !request.session.is_empty() {
-            // Boxed, here and below: most requests need no room for it.
+            // Rarely needed waits are boxed to keep this future small.
             if let Some(elsewhere) = Box::pin(self.wait_or_fall_back()).await? {
                 return Ok(Some(elsewhere));
             }
@@ -197,11 +203,12 @@ impl<'a> Guard<'a> {
         caught_up.map_err(|_| execution.late(why))
     }
 
-    /// Waits until what the session has seen is here; or names a region that can answer instead.
+    /// Waits until the session's changes are applied locally, or returns a region that can serve
+    /// the request instead.
     async fn wait_or_fall_back(&self) -> Result<Option<RegionId>, RegionError> {
         let (execution, request) = (self.execution, self.execution.request);
         let (region, scope, deadline) = (execution.region, execution.scope, execution.deadline);
-        // Where only the home may answer, it waits.
+        // A request that requires the home region cannot fall back.
         let may_go = request.may_answer_elsewhere && request.origin.region.is_none() && self.home.is_none();
         let mut until = if may_go {
             deadline.min(execution.begun + FALLBACK_TIMEOUT)
@@ -212,7 +219,8 @@ impl<'a> Guard<'a> {
             std::pin::pin!(region.wait_for_session(scope, &request.session, Some(execution.admission)));
         let missing = loop {
             if timeout_at(until, waiting.as_mut()).await.is_ok() {
-                // Nobody waits for a copy that goes. A read is looked at again afterwards, a write would be made without what it follows.
+                // The wait also ends if the replica is dropped. Reads are revalidated afterward,
+                // but a write would run without its causal dependencies.
                 if request.is_write() && region.holding(scope) != Some(self.held) {
                     return Err(RegionError::unavailable(
                         "this node dropped its replica while waiting for the session's changes: try again",
@@ -228,7 +236,7 @@ impl<'a> Guard<'a> {
             if elsewhere.is_some() {
                 return Ok(elsewhere.copied());
             }
-            // Own changes, which no other region has earlier.
+            // Only local changes are missing, and no other region would have them sooner.
             until = deadline;
         };
         let names: Vec<String> = missing.iter().map(ToString::to_string).collect();
@@ -238,16 +246,19 @@ impl<'a> Guard<'a> {
         )))
     }
 
-    /// How old what is read can be. Waits for a bound that was asked for.
+    /// Waits until the staleness bound, if any, is met. Returns the current staleness, or `None` if
+    /// it is unknown.
     async fn wait_for_staleness(&self) -> Result<Option<Duration>, RegionError> {
         let execution = self.execution;
         loop {
             let staleness = execution.region.staleness(execution.scope);
-            // Looked up in each round: the region may become degraded while the client waits.
+            // Re-read the bound on each iteration, because the region may become degraded during
+            // the wait.
             let Some((bound, whose)) = self.staleness_bound() else {
                 return Ok(staleness);
             };
-            // `<`: a part of a millisecond is rounded up in the answer.
+            // The comparison is strict because the response rounds staleness up to whole
+            // milliseconds.
             if staleness.is_some_and(|staleness| staleness < bound) {
                 return Ok(staleness);
             }
@@ -268,7 +279,8 @@ impl<'a> Guard<'a> {
         }
     }
 
-    /// How old what is read may be, and who says so. What other regions are asked at the higher levels has no such age.
+    /// Returns the staleness bound and the name of the setting that imposes it. The region's
+    /// default bound does not apply to the stronger levels, which consult other regions.
     fn staleness_bound(&self) -> Option<(Duration, &'static str)> {
         let request = self.execution.request;
         if let Action::Read(Query::Barrier { .. }) = request.action {
@@ -286,12 +298,15 @@ impl<'a> Guard<'a> {
         }
     }
 
-    /// Whether what was read does not count, since the copy that it was read from has gone meanwhile. An error where nobody else is
-    /// to be asked.
+    /// Returns whether a read must be retried because the local replica was dropped while it ran.
+    ///
+    /// # Errors
+    /// Fails if this node cannot retry: another node forwarded the request, or the deadline has
+    /// passed.
     fn has_lost_copy(&self) -> Result<bool, RegionError> {
         let execution = self.execution;
         let (region, scope) = (execution.region, execution.scope);
-        // What this node does not lead it cannot have written.
+        // Writes need no check, because they succeed only on the leader.
         if !execution.request.is_read() || region.holding(scope) == Some(self.held) {
             return Ok(false);
         }
@@ -305,8 +320,10 @@ impl<'a> Guard<'a> {
         Ok(true)
     }
 
-    /// Waits for what the level demands once the request has run, and says what the client has seen now. None where the answer does
-    /// not count, since the home has moved, the copy has gone, or another node leads: nothing was done.
+    /// Completes the consistency checks after execution and attaches the updated session token.
+    ///
+    /// Returns `None` if the request must be retried because the home region moved, the replica was
+    /// dropped or the leader changed. Nothing was written in that case.
     pub(super) async fn finish(
         self,
         answer: Result<Answer, RegionError>,
@@ -324,7 +341,7 @@ impl<'a> Guard<'a> {
         let has_time = !execution.remaining().is_zero();
         let answer = match answer {
             Err(RegionError::NotHome(_)) if has_time => return Ok(None),
-            // Another node that has asked looks for the leader itself.
+            // For a forwarded request, the forwarding node finds the new leader.
             Err(RegionError::NotLeader { .. }) if has_time && request.origin.node.is_none() => {
                 return Ok(None);
             }
@@ -361,7 +378,8 @@ impl<'a> Guard<'a> {
                 return Err(RegionError::NotHome(detail.to_owned()));
             }
         }
-        // What was read is no older than what was there when staleness was measured. Rounded up: it never claims more than is known.
+        // The result is at least as fresh as the data at the time of measurement. Round up so that
+        // freshness is never overstated.
         let staleness_ms = self.staleness.map(|(staleness, measured)| {
             let age = staleness + measured.elapsed();
             u64::try_from(age.as_millis())
@@ -378,11 +396,13 @@ impl<'a> Guard<'a> {
 }
 
 impl Execution<'_> {
-    /// Waits until this region has what others had when it began; or names one that can answer instead. An empty region says neither that
-    /// there is nothing nor that somebody was the first.
+    /// Waits for the resync of the request's partitions, or returns a region that can serve the
+    /// request instead.
+    ///
+    /// An empty region must not report that a record is absent or accept a write as the first one.
     async fn wait_until_filled(&self) -> Result<Option<RegionId>, RegionError> {
         let scope = match self.request.action {
-            // A home is handed over with all that it has.
+            // Moving the home region involves the data in all partitions.
             Action::Configure(..) => PartitionScope::All,
             _ => self.scope,
         };
@@ -403,7 +423,8 @@ impl Execution<'_> {
         Ok(None)
     }
 
-    /// The right to act as the home of the namespace; or which region has it.
+    /// Acquires permission to act as the namespace's home region, or returns the region that is the
+    /// home.
     async fn enter_home(&self) -> Result<Home, RegionError> {
         let (region, request) = (self.region, self.request);
         let moved = |error: &NotHome| RegionError::NotHome(error.to_string());
@@ -414,17 +435,19 @@ impl Execution<'_> {
                 Err(error) => error,
             };
             match &error {
-                // It has moved while this was on its way, or this region does not know yet that it is the home: whoever
-                // has passed it on looks again.
+                // Either the home moved while the request was in flight, or this region has not yet
+                // learned that it is the home. The forwarding region routes the request again.
                 NotHome::Elsewhere(_) | NotHome::None if request.origin.region.is_some() => {
                     return Err(moved(&error));
                 }
-                // One that is lost may have been replaced by force, which only this region can tell. Where it cannot be asked,
-                // the home may be reached all the same.
+                // A lost home may have been replaced by a forced takeover known only within this
+                // region, so refresh the configuration. If that fails, the cached home may still be
+                // reachable.
                 NotHome::Elsewhere(home) => {
                     if !(is_news && self.hears_of_configuration().await) {
-                        // A part of a listing goes nowhere alone. Nor does a write that another node has passed on, which has kept
-                        // what its client has seen: the home has to wait for that.
+                        // Part of a listing cannot be forwarded on its own. Neither can a write
+                        // from another node, which withheld the session token that the home must
+                        // wait for.
                         let is_bare = request.is_write() && request.origin.node.is_some();
                         if is_bare || request.origin.part.is_some() {
                             return Err(moved(&error));
@@ -439,7 +462,7 @@ impl Execution<'_> {
                 NotHome::TakingOver { .. } | NotHome::Recovering(_) => {
                     return Err(RegionError::unavailable(error.to_string()));
                 }
-                // Another node of this region may have been told of it.
+                // Another node in this region may already have the home region setting.
                 NotHome::None if is_news => {
                     is_news = false;
                     let catching_up = region.catch_up_with_configuration(&request.namespace);
@@ -452,7 +475,8 @@ impl Execution<'_> {
         }
     }
 
-    /// Whether this node has come to know in time what others of its region know of the namespace's configuration.
+    /// Tries briefly to catch up with the region's latest namespace configuration. Returns whether
+    /// that succeeded.
     async fn hears_of_configuration(&self) -> bool {
         let catching_up = self.region.catch_up_with_configuration(&self.request.namespace);
         let until = self.deadline.min(Instant::now() + NEWS_TIMEOUT);

@@ -147,7 +147,7 @@ impl<'a> Execution<'a> {
         if self.level == Some(Consistency::Eventual) {
             return self.query_regions(remote).await;
         }
-        // The other region must have everything that this region has when the read starts, and this
+        // The other region must have all of this region's changes when the read starts, and this
         // region must have everything in the result before it responds. The result is then no older
         // than an earlier local read, and no newer than a later one.
         let Entered::Here(guard) = self.enter().await.ok()? else {

@@ -1,6 +1,8 @@
-//! Requests that other regions answer, or other nodes of this one: where this node holds what is asked for, it answers by itself; else
-//! the request goes on whole, with all that it asks for, to one that does. One hop: who is asked by another node answers, or says that
-//! it does not hold the partition.
+//! Forwards requests to other regions or to other nodes in this region.
+//!
+//! A node that holds the requested data serves the request itself. Otherwise it forwards the whole
+//! request, including its consistency requirements. There is at most one hop within a region: the
+//! receiver either serves the request or reports that it does not hold the partition.
 
 use std::time::Duration;
 
@@ -25,36 +27,37 @@ use crate::region::MultiRaft;
 use crate::region::asking::{Asked, AskedInVain};
 use crate::wire::requests::{PeerRequest, decode_answer};
 
-/// What the way there and back may take of the client's time.
+/// Part of the client's timeout that is reserved for the forwarding round trip.
 const WAY: Duration = Duration::from_millis(5);
 
 /// Longest optional wait for a forwarded write to be replicated back: well above the batch delay.
 const WRITE_BACK_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Who answers instead of this node.
+/// The destination of a forwarded request.
 pub(super) enum Target {
-    /// A region.
+    /// Another region.
     Region(Way),
     /// The region that alone decides: the namespace's home, or the region of a multipart upload.
     Authority(Way),
-    /// The node of this region that leads what is written. This one has waited for all that the client has seen.
+    /// The leader of the written partition in this region. The forwarding node has already waited
+    /// for the session's changes.
     Leader,
-    /// The nodes of this region that lead or hold what is asked for.
+    /// The nodes in this region that lead or hold the requested partitions.
     Nodes,
 }
 
-/// Another region that is to answer.
+/// A destination region, with context for error messages.
 #[derive(Debug)]
 pub(crate) struct Way {
     region: RegionId,
-    /// What that region is, for errors.
+    /// Description of the region's role, which follows its name in error messages.
     why: String,
-    /// What to do when it cannot be reached, for errors.
+    /// Advice for the client if the region is unreachable.
     way_out: &'static str,
 }
 
 impl Way {
-    /// To a region; `why` says what it is, for errors.
+    /// Creates a route to `region`. `why` describes the region's role in error messages.
     pub(crate) fn new(region: RegionId, why: impl Into<String>) -> Self {
         Self {
             region,
@@ -63,7 +66,7 @@ impl Way {
         }
     }
 
-    /// The same, with another word on what to do when it cannot be reached.
+    /// Replaces the advice given when the region is unreachable.
     pub(crate) fn or(self, way_out: &'static str) -> Self {
         Self { way_out, ..self }
     }
@@ -75,7 +78,7 @@ impl Way {
         ))
     }
 
-    /// Asks one node of the region for so long.
+    /// Sends a request to one node of the region and waits up to `timeout` for the response.
     async fn ask<T: DeserializeOwned>(
         &self,
         connection: &dyn Connection,
@@ -100,7 +103,7 @@ impl Way {
     }
 }
 
-/// Another node has not answered in time, or at all.
+/// Builds the error for a call that timed out or failed without a response.
 fn unanswered(reason: String, is_late: bool, outcome_unknown: bool) -> RegionError {
     if !is_late {
         return RegionError::Unavailable {
@@ -121,7 +124,8 @@ fn decoded<T: DeserializeOwned>(answer: &[u8]) -> Result<T, CallError> {
 }
 
 impl LocalRegion {
-    /// Asks another region for so long.
+    /// Sends a request over the best connection to another region and waits up to `timeout` for the
+    /// response.
     pub(crate) async fn ask_region<T: DeserializeOwned>(
         &self,
         way: &Way,
@@ -133,8 +137,10 @@ impl LocalRegion {
         way.ask(best.as_ref(), request, timeout).await
     }
 
-    /// Lets another region answer a request within so long. A node that stops, was removed or is gone does not speak for its region: the
-    /// next one is asked, unless something may have been written.
+    /// Executes a request in another region within `timeout`.
+    ///
+    /// If a node is shutting down, removed or unreachable, tries the region's next node, unless a
+    /// write may already have been applied.
     pub(crate) async fn execute_in(
         &self,
         way: &Way,
@@ -149,7 +155,8 @@ impl LocalRegion {
                 .ask(connection.as_ref(), &asked, timeout.saturating_sub(waited))
                 .await
             {
-                // A node that serves says this only when the time is over. Then it is the answer.
+                // A serving node returns `NotLeader` only after the timeout, and then the error is
+                // final.
                 Ok(Response {
                     result: Err(RegionError::NotLeader { .. }),
                     ..
@@ -168,11 +175,12 @@ impl LocalRegion {
 }
 
 impl Execution<'_> {
-    /// Lets others answer. None where nothing was done and it has to be looked at anew, since the home has moved or this node has come to
-    /// lead.
+    /// Forwards the request to `target`. Returns `None` if nothing was executed and the request
+    /// must be routed again, because the home region moved or this node became the leader.
     pub(super) fn forward(&self, target: Target) -> BoxFuture<'_, Result<Option<Response>, RegionError>> {
         Box::pin(async move {
-            // Who stands in for a region that is being filled is no home, and says so each time.
+            // A fallback for a resyncing region would return `NotHome` every time, so that error is
+            // not retried.
             let is_stand_in = self.region.unfilled(self.scope).is_some();
             let is_ready = matches!(target, Target::Leader);
             let answered = match (target, self.scope) {
@@ -210,7 +218,8 @@ impl Execution<'_> {
         })
     }
 
-    /// The request as another node gets it, which has to answer a little earlier than its client gives up.
+    /// Returns the request to forward, with its timeout shortened so that the response arrives
+    /// before the client's deadline.
     pub(super) fn onward(&self) -> Request {
         let mut request = self.request.after(self.begun.elapsed());
         request.timeout = request.timeout.saturating_sub(WAY).max(Duration::from_millis(1));
@@ -301,7 +310,8 @@ impl Execution<'_> {
         }
     }
 
-    /// The other nodes of the region; where there are none, nobody else can be asked.
+    /// Returns the region's Raft groups. Fails with `NotHeld` in a single-node region, where there
+    /// is no node to forward to.
     pub(super) fn groups(&self) -> Result<&MultiRaft, RegionError> {
         let not_held = || RegionError::NotHeld(Box::new(self.region.not_held(self.scope)));
         self.region.parts.groups.as_deref().ok_or_else(not_held)
@@ -319,7 +329,8 @@ impl Execution<'_> {
         self.acquire(queue, count).await
     }
 
-    /// Lets another node of the region answer; of a listing, for a part.
+    /// Forwards the request to another node in the region. For a listing, `part` selects the
+    /// partitions.
     pub(super) async fn ask_node(
         &self,
         groups: &MultiRaft,
@@ -329,17 +340,17 @@ impl Execution<'_> {
     ) -> Result<Response, CallError> {
         let mut request = self.onward();
         request.origin.part = part;
-        // That node may not have heard yet how the namespace is configured.
+        // The receiver may not have the latest namespace configuration yet.
         request.consistency = self.level;
         if let Action::Write(transaction) = &mut request.action {
             transaction.set_policy(self.policy());
         }
         if let Asked::ToWrite(_) = asked {
-            // See `Target::Leader`.
+            // This node has already waited for the session's changes.
             request.session = SessionToken::default();
         }
         let tracer = &self.region.context().tracer;
-        // The way there is a span, under which the leader goes on.
+        // The call gets its own span, which is the parent of the leader's spans.
         let call = match asked {
             Asked::ToWrite(partition) | Asked::AsLeader(partition) => request.trace.map(|trace| {
                 let asked = WriteTrace::new(trace, tracer.now());
@@ -360,8 +371,11 @@ impl Execution<'_> {
         Ok(response)
     }
 
-    /// Asks whoever leads a partition, or any that holds it, where that is enough. None where this node has come to lead it. `is_ready`:
-    /// see [`Target::Leader`].
+    /// Forwards the request to the partition leader, or to any replica for an `eventual` read.
+    /// Returns `None` if this node has become the leader.
+    ///
+    /// `is_ready` means that this node has already waited for the session, as for
+    /// [`Target::Leader`].
     async fn ask_holder(
         &self,
         partition: PartitionId,
@@ -373,13 +387,13 @@ impl Execution<'_> {
         } else if is_ready && !region.needs_majority(self.request, self.level) {
             Asked::ToWrite(partition)
         } else {
-            // There it may have to wait: for the session, or for other regions.
+            // The leader may have to wait for the session or for other regions.
             Asked::AsLeader(partition)
         };
         let mut in_vain = AskedInVain::new();
         loop {
             let node = if asked == Asked::AsHolder {
-                // All nodes ask the same one first, which is another one for each partition.
+                // All nodes prefer the same replica, which varies by partition.
                 let node = groups.left_to_ask(partition, &in_vain).first().copied();
                 if node.is_none() && in_vain.is_empty() {
                     return Err(RegionError::NotHeld(Box::new([partition].into_iter().collect())));
@@ -400,7 +414,8 @@ impl Execution<'_> {
                 drop(permit);
                 if let Some(response) = answer_in(told, node, !self.request.is_read())? {
                     if is_write && response.region == region.region() {
-                        // Who has written here reads it here. What was written is no less true if that takes too long.
+                        // Wait for the local replica, to provide read-your-writes on this node. The
+                        // write has succeeded even if the wait times out.
                         let shown = groups.wait_applied(partition, response.applied);
                         tokio::select! {
                             biased;
@@ -412,7 +427,7 @@ impl Execution<'_> {
                 }
                 in_vain.insert((node, partition));
             } else {
-                // All were asked: once more.
+                // All nodes were tried, so start over.
                 in_vain.clear();
             }
             if self.remaining().is_zero() {
@@ -426,7 +441,7 @@ impl Execution<'_> {
     }
 }
 
-/// Whether an answer speaks of as many writes as there are.
+/// Returns whether a response is consistent with the number of writes in the request.
 fn is_answer_to(request: &Request, response: &Response) -> bool {
     let (Action::Write(transaction), Ok(answered)) = (&request.action, &response.result) else {
         return true;
@@ -441,14 +456,15 @@ fn is_answer_to(request: &Request, response: &Response) -> bool {
     }
 }
 
-/// What a node's word means for the client; none where another one is to be asked. A write that may have been made is not sent again.
+/// Interprets the result of a forwarded call. Returns `None` if another node should be tried. A
+/// write that may have been applied is never retried.
 fn answer_in(
     told: Result<Response, CallError>,
     node: NodeId,
     is_write: bool,
 ) -> Result<Option<Response>, RegionError> {
     match told {
-        // It does not hold or lead the partition any more, or not yet: nothing was done.
+        // The node does not currently hold or lead the partition, so nothing was executed.
         Ok(Response {
             result: Err(RegionError::NotHeld(_) | RegionError::NotLeader { .. }),
             ..
@@ -508,7 +524,7 @@ mod tests {
         }))
     }
 
-    /// Of a counter, with names of full length.
+    /// Returns the largest possible write result: a counter update with maximum-length fields.
     fn largest_answer(region: RegionId) -> Applied {
         let replica = ReplicaId {
             region,
@@ -566,7 +582,7 @@ mod tests {
             let regions = (10..10 + limits::REGIONS_MAX).map(region);
             let session = regions.map(|region| (region, Hlc(u64::MAX))).collect();
             let len = encode_answer(&written(outcome, session)).len();
-            // What is around it takes a few bytes.
+            // Leave a few bytes for the envelope.
             let room = limits::CALL_ANSWER_BYTES_MAX - 64;
             assert!((room / 2..=room).contains(&len), "{len} bytes");
         }
@@ -599,7 +615,7 @@ mod tests {
                 ..
             }
         ));
-        // What it has decided is for the client.
+        // Other errors from the node are returned to the client.
         let full = refused(RegionError::Overloaded("queue is full".to_owned()));
         assert!(answer_in(full, true).unwrap().is_some());
     }

@@ -1,5 +1,8 @@
-//! What no node of the region has all of: keys, namespaces, the conflict ledger, the digest. Each node answers for partitions that it
-//! holds; a node that does not hold all of them asks few others for the rest, and puts together what they say.
+//! Scatter-gather for queries that span partitions: key listings, namespaces, the conflict log and
+//! digests.
+//!
+//! A node serves the partitions that it holds, queries a small set of other nodes for the rest, and
+//! merges the results.
 
 use std::collections::BTreeMap;
 
@@ -22,7 +25,8 @@ use crate::region::MultiRaft;
 use crate::region::asking::{Asked, AskedInVain};
 
 impl Execution<'_> {
-    /// Puts an answer together. Each node meets what is asked for in its part.
+    /// Queries all partitions and merges the results. Each node enforces the consistency
+    /// requirements for its own part.
     pub(super) async fn gather(&self) -> Result<Response, RegionError> {
         let (region, groups) = (self.region, self.groups()?);
         let _permit = self.acquire(Queue::Gathers, 1).await?;
@@ -89,7 +93,7 @@ impl Execution<'_> {
         BTreeMap::from_iter((!usable.is_empty()).then_some((node, usable)))
     }
 
-    /// Asks a node, be it this one, for what is in some partitions.
+    /// Runs the query for the partitions in `part` on `node`, which may be this node.
     async fn ask_part(
         &self,
         groups: &MultiRaft,
@@ -109,7 +113,7 @@ impl Execution<'_> {
         Ok(here.respond().await)
     }
 
-    /// The answers about some partitions and about others as one. It is as old as the oldest.
+    /// Merges a partial result into the accumulated result, which is as stale as its stalest part.
     fn joined(&self, whole: Option<Answered>, more: Answered) -> Result<Answered, RegionError> {
         let Some(mut whole) = whole else {
             return Ok(more);
@@ -135,12 +139,12 @@ impl Execution<'_> {
     }
 }
 
-/// Of unknown age where one of them is.
+/// Returns the greater staleness, or `None` if either is unknown.
 fn oldest(one_ms: Option<u64>, other_ms: Option<u64>) -> Option<u64> {
     Some(one_ms?.max(other_ms?))
 }
 
-/// Two answers about different partitions as one; none where they are of different kinds.
+/// Merges results for disjoint sets of partitions. Returns `None` if they are of different kinds.
 fn join(one: Answer, other: Answer, limit: usize) -> Option<Answer> {
     Some(match (one, other) {
         (Answer::Keys(one), Answer::Keys(other)) => {
@@ -176,8 +180,10 @@ fn join(one: Answer, other: Answer, limit: usize) -> Option<Answer> {
     })
 }
 
-/// One page of two, and whether there is more. Whoever has more has it behind its last entry: what the other has behind that is for the
-/// next page.
+/// Merges two sorted pages and returns whether more entries follow.
+///
+/// A truncated page may be missing any key after its last entry, so later entries from the other
+/// page are left for the next page.
 fn merge<T, K: Ord + Clone>(
     pages: [(Vec<T>, bool); 2],
     limit: usize,
@@ -195,7 +201,7 @@ fn merge<T, K: Ord + Clone>(
     if let Some(end) = end {
         merged.retain(|entry| *key(entry) <= end);
     }
-    // `>`: exactly so many fit.
+    // The limit is inclusive.
     if merged.len() > limit {
         merged.truncate(limit);
         is_cut = true;
@@ -204,7 +210,8 @@ fn merge<T, K: Ord + Clone>(
 }
 
 impl LocalRegion {
-    /// What this region asks itself, as while it answers a client: no other region answers instead.
+    /// Executes an internal request, such as a step of a client request, without ever forwarding it
+    /// to another region.
     pub(super) fn ask_itself<'a>(
         &'a self,
         mut request: Request,
@@ -222,7 +229,7 @@ impl LocalRegion {
         self.ask_itself(request, admission).await
     }
 
-    /// The conflict ledger of the region, or what is in it of a namespace, oldest first.
+    /// Returns a page of the region's conflict log, oldest first, optionally filtered by namespace.
     pub async fn conflicts(
         &self,
         namespace: Option<Namespace>,
@@ -242,8 +249,8 @@ impl LocalRegion {
         }
     }
 
-    /// The digest and vectors of all partitions of the region. Operators are told it however much there is to do: it takes no
-    /// place of a request.
+    /// Returns the digests and version vectors of all partitions in the region. Bypasses admission
+    /// limits so that operators can use it under overload.
     pub async fn digest(&self) -> Result<DigestView, RegionError> {
         let admission = Admissions::default().admit(0, self.context().groups.expelled())?;
         let Answer::Digests(mut partitions) = self.survey(Query::Digests, &admission).await? else {
@@ -296,7 +303,7 @@ mod tests {
     fn pages_of_several_nodes_make_one_that_leaves_nothing_out() {
         let page = |keys: &str, next: Option<&str>| (keys.to_owned(), next.map(str::to_owned));
         assert_eq!(joined(("ad", false), ("bc", false), 4), page("abcd", None));
-        // The first may have something before d.
+        // The first page may have more keys before `d`.
         assert_eq!(joined(("ab", true), ("cd", true), 2), page("ab", Some("b")));
         assert_eq!(joined(("ac", true), ("bd", false), 9), page("abc", Some("c")));
         assert_eq!(joined(("ac", false), ("b", false), 2), page("ab", Some("b")));

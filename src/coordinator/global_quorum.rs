@@ -1,4 +1,5 @@
-//! The level `global_quorum`: a write waits until a majority of regions has it, and a read first gets what a majority has (decision 0015).
+//! The `global_quorum` consistency level. A write waits until a majority of regions has applied it,
+//! and a read first catches up with a majority (decision 0015).
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -20,7 +21,8 @@ use crate::partition::PartitionMessage;
 use crate::peers::question::ask_vectors;
 
 impl LocalRegion {
-    /// Waits until a majority of regions has durably applied all that this one had committed at the call.
+    /// Waits until a majority of regions has durably applied every change that this region
+    /// committed before the call.
     pub async fn wait_for_majority(&self, scope: PartitionScope) {
         let context = &self.parts.context;
         for shipper in self.parts.shippers.iter() {
@@ -30,14 +32,14 @@ impl LocalRegion {
             return;
         }
         for partition in self.partitions_of(scope) {
-            // Of every incarnation: a retried write may have been committed by an earlier one.
+            // Include all incarnations, because an earlier one may have committed a retried write.
             let last: Vec<Dot> = context.partitions.read(partition, |view| {
                 let made_here = |change: &Dot| change.replica.region == context.identity.region;
                 view.vector.iter().filter(made_here).collect()
             });
             loop {
                 let mut acknowledged = std::pin::pin!(context.acknowledged.notified());
-                // Before the look: an acknowledgement after it is not missed.
+                // Register before checking, so that no acknowledgment is missed.
                 acknowledged.as_mut().enable();
                 let forked = context
                     .partitions
@@ -58,7 +60,8 @@ impl LocalRegion {
         }
     }
 
-    /// Waits until everything is here that a majority of regions has acknowledged before the call.
+    /// Waits until this node has applied every change that a majority of regions acknowledged
+    /// before the call.
     pub async fn catch_up_with_majority(&self, scope: PartitionScope) {
         if mutation::is_on(Mutation::ReadAlone) {
             return;
@@ -66,7 +69,7 @@ impl LocalRegion {
         let mut holders: BTreeMap<PartitionId, BTreeMap<RegionId, VersionVector>> = BTreeMap::new();
         for (peer, vectors) in self.ask_others(scope).await {
             for (partition, vector) in vectors {
-                // A peer may name what does not exist.
+                // Ignore partitions that were not requested, which may not even exist.
                 if self.partitions_of(scope).any(|asked| asked == partition) {
                     holders.entry(partition).or_default().insert(peer, vector);
                 }
@@ -77,7 +80,7 @@ impl LocalRegion {
         }
     }
 
-    /// What others besides this region have applied, of as many as make a majority with it.
+    /// Collects version vectors from enough peers to form a majority together with this region.
     async fn ask_others(
         &self,
         scope: PartitionScope,
@@ -102,13 +105,14 @@ impl LocalRegion {
         while answers.len() < wanted {
             match asking.next().await {
                 Some(answer) => answers.push(answer),
-                None => break, // No other regions: `wanted` is 0 then.
+                None => break, // No peers left to query.
             }
         }
         answers
     }
 
-    /// Waits until a partition has applied a vector, and asks for what does not come by itself.
+    /// Waits until a partition covers the version vectors in `holders`, fetching any changes that
+    /// log shipping does not deliver in time.
     async fn catch_up(&self, partition: PartitionId, holders: &BTreeMap<RegionId, VersionVector>) {
         let context = &self.parts.context;
         let mut wanted = VersionVector::new();
@@ -123,7 +127,8 @@ impl LocalRegion {
                 return;
             }
             for (holder, vector) in holders {
-                // Only a leader may fetch, and judge what it lacks; the others get it from there.
+                // Only the leader detects and fetches missing changes. Followers receive them from
+                // the leader.
                 if !context.groups.leads(partition) {
                     continue;
                 }
@@ -137,8 +142,11 @@ impl LocalRegion {
     }
 }
 
-/// What a region has applied: its nodes are asked, and each answers for what it leads, until all that was asked for is
-/// answered. A node that hangs keeps nobody waiting that is answered by another; the caller bounds the time.
+/// Collects a region's version vectors by querying all its nodes until every requested partition
+/// has been reported by its leader.
+///
+/// An unresponsive node causes no delay if other nodes cover the partitions. The caller must apply
+/// a timeout.
 async fn ask_region(
     region: &PeerRegion,
     asked: Vec<PartitionId>,
@@ -167,7 +175,7 @@ async fn ask_region(
                 break;
             }
         }
-        // The link may come back while the client waits, or the leadership come to the node.
+        // Retry, because the link may recover or the node may become leader while the client waits.
         asking.push(ask(link, SHIPMENT_TIMEOUT));
     }
     answers.into_vectors()

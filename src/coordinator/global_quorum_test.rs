@@ -1,4 +1,4 @@
-//! Asking a region of several nodes what it has applied.
+//! Tests querying a multi-node region for its applied version vectors.
 
 use tokio::sync::mpsc::UnboundedReceiver;
 use tokio::task::JoinHandle;
@@ -28,7 +28,7 @@ async fn start(nodes: usize, is_connected: &[bool]) -> (Asking, Vec<UnboundedRec
     (asking, streams)
 }
 
-/// A node is asked, and answers for what it leads that it has so many changes.
+/// Accepts a query and reports `seq` applied changes for each partition in `leads`.
 async fn answer(streams: &mut UnboundedReceiver<Stream>, leads: Leads, seq: u64) {
     let mut stream = within(streams.recv()).await.unwrap();
     assert!(matches!(
@@ -61,7 +61,7 @@ async fn the_only_node_of_a_region_is_asked_once() {
 async fn a_region_has_answered_when_every_leader_has_and_one_that_hangs_does_not_matter() {
     let (asking, mut streams) = start(3, &[true, true, true]).await;
     answer(&mut streams[1], leads(&[(P, 1)]), 5).await;
-    // The second one is asked again while the leader of the other partition is looked for.
+    // The second node is queried again while the leader of the other partition is unknown.
     answer(&mut streams[1], leads(&[(P, 1)]), 6).await;
     assert!(!asking.is_finished());
     answer(&mut streams[2], leads(&[(Q, 1)]), 3).await;

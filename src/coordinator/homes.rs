@@ -1,12 +1,15 @@
-//! Home regions: which region serves `strong` for a namespace, and how that changes without two of them at a time.
+//! Home regions: the region that serves `strong` requests for a namespace, and a handover protocol
+//! that never allows two homes at once.
 //!
-//! The home alone changes the configuration of its namespace, and one region alone gives it a first one ([`Decider`]). A
-//! hand-over is two writes of it: the first names the new home, after which the old one begins nothing more; when it has
-//! finished what it had begun, the second says what the new one must have applied before it starts. Whatever crashes in
-//! between, the old home goes on with the second.
+//! Only the home changes a namespace's configuration, and only one region may assign the first home
+//! ([`Decider`]). A handover takes two configuration writes. The first names the new home, after
+//! which the old home starts no new operations. Once its in-flight operations have drained, the
+//! second records the version vectors that the new home must apply before it starts. After a crash
+//! in between, the old home resumes with the second write.
 //!
-//! Where this node has its region to itself it counts what it has begun ([`Homes`](crate::context::homes::Homes)). Among several it asks the leaders of the
-//! partitions, through whom everything goes (`region/homes.rs`).
+//! A single-node region tracks its in-flight operations in [`Homes`](crate::context::homes::Homes).
+//! A multi-node region drains them at the partition leaders, which handle every write
+//! (`region/homes.rs`).
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -41,17 +44,20 @@ use crate::ports::clock::Clock as _;
 use crate::storage::partition::StoredRows;
 use crate::wire::namespace::{self, Setting, StoredSetting};
 
-/// How often unfinished hand-overs are looked for: after a crash there may be some.
+/// Interval between checks for unfinished handovers, such as those interrupted by a crash.
 const TEND_INTERVAL: Duration = Duration::from_secs(1);
-/// How long one of them is tried before the next one is.
+/// Time spent on one unfinished handover before moving to the next.
 const TEND_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// By the number of the setting; none of what was never set.
+/// Entity tags indexed by setting. `None` for a setting that was never written.
 type SettingTags = [Option<String>; Setting::ALL.len()];
 
 impl LocalRegion {
-    /// The other region that makes a change of a configuration. None of all other requests, of a change that is forced, and of one that
-    /// another region has passed on to this one, where it goes no further.
+    /// Returns the route to the region that must execute a configuration change, if that is not
+    /// this region.
+    ///
+    /// Returns `None` for other requests, for forced changes, and for changes that another region
+    /// has already forwarded.
     pub(super) fn decided_elsewhere(&self, request: &Request) -> Option<Way> {
         let Action::Configure(change, _) = &request.action else {
             return None;
@@ -66,8 +72,8 @@ impl LocalRegion {
         Some(Way::new(region, decider.to_string()).or(WAY_OUT))
     }
 
-    /// Waits until what another region has made of a configuration is in force here too, so that the client can use it at once where it
-    /// has asked.
+    /// Waits until a configuration change made by another region takes effect locally, so that the
+    /// client can rely on it immediately in this region.
     pub(crate) async fn wait_until_known(
         &self,
         request: &Request,
@@ -116,17 +122,19 @@ impl LocalRegion {
         }
         let is_moving = current.home_region != wanted.home_region;
         if current.home_region == Some(own) && !change.is_forced {
-            // A home that takes over has not seen the last word of the one before.
+            // A region that is still taking over may be missing the previous home's last changes.
             check_home(&self.parts.context, namespace, PartitionScope::All)
                 .map_err(|error| RegionError::Conflict(error.to_string()))?;
             if let Some(takeover) = current.takeover.as_ref().filter(|_| is_moving) {
                 self.check_taken_over(takeover).await?;
             }
         }
-        // What was decided by others, or is still relied on, is not replaced but overruled: the ledger tells.
+        // A forced change does not silently replace settings that another region decided or still
+        // relies on. They lose a conflict and appear in the conflict log.
         let overrules = change.is_forced && (is_moving || elsewhere.is_some());
         wanted.takeover = self.takeover_after(namespace, &current, &wanted, change.is_forced)?;
-        // Of the home only what is new is written: what another region changes at the same time stays.
+        // Write the home setting only if it changed, to preserve a concurrent change from another
+        // region.
         let says_home = is_moving || wanted.writes_at_home != current.writes_at_home;
         let mut writes: Vec<WriteRequest> = settings_to_write(change, &wanted, says_home)
             .map(|setting| Self::setting_write(namespace, &setting, &tags, overrules.then(Vec::new)))
@@ -205,8 +213,8 @@ impl LocalRegion {
         Ok(system_write(record, b"{}".to_vec(), tag, None))
     }
 
-    /// Refuses unless the region has all that its last home has written, also in partitions that this node does not hold. The next home
-    /// will wait only for what this one has.
+    /// Checks that the region has all of the previous home's writes, including partitions that this
+    /// node does not hold. The next home will wait only for the writes present in this region.
     async fn check_taken_over(&self, takeover: &Takeover) -> Result<(), RegionError> {
         let context = &self.parts.context;
         let mut lacking: Vec<_> = takeover.needs.iter().flatten().collect();
@@ -298,8 +306,10 @@ impl LocalRegion {
         self.check_bucket(namespace, current, wanted, admission).await
     }
 
-    /// The write of a setting that rests on the one whose entity tag is given. With an empty `context` it replaces
-    /// nothing: what it overrules goes to the ledger, in every region.
+    /// Builds a write of a setting, conditional on its entity tag in `tags`.
+    ///
+    /// With an empty `context`, the write supersedes no version, so every region records the
+    /// overridden value in its conflict log.
     pub(super) fn setting_write(
         namespace: &Namespace,
         setting: &StoredSetting,
@@ -324,7 +334,7 @@ impl LocalRegion {
         };
         let request = Request {
             consistency: Some(Consistency::LocalQuorum),
-            // Whoever configures it bounds the time.
+            // The caller enforces the real deadline.
             timeout: Duration::from_millis(limits::REQUEST_TIMEOUT_MS_MAX),
             ..Request::new(Namespace::system(), Action::Write(transaction))
         };
@@ -337,19 +347,20 @@ impl LocalRegion {
                 "the namespace configuration was modified concurrently: nothing was changed; try again"
                     .to_owned(),
             )),
-            // Neither counters nor siblings are among them.
+            // Other rejections concern counters or siblings, which settings do not use.
             Err(refusal) => Err(RegionError::Internal(refusal.to_string())),
         }
     }
 
-    /// The old home's second step: when nothing is under way any more, it says what the new one must have.
+    /// Runs the second handover step in the old home: drains in-flight operations, then records the
+    /// version vectors that the new home must apply.
     async fn finish_hand_over(&self, namespace: &Namespace) -> Result<(), RegionError> {
         loop {
             let tags = self.configuration_tags(namespace).await?;
             let mut configuration = self.parts.context.namespaces.get(namespace);
             let takeover = configuration.takeover.as_mut();
             let Some(takeover) = takeover.filter(|takeover| self.is_ours_to_finish(takeover)) else {
-                return Ok(()); // Somebody else has, or the home was moved by force.
+                return Ok(()); // Already finished, or the home was moved by force.
             };
             takeover.needs = Some(self.drained_vectors(namespace).await?);
             let admission = self.admit(0, None)?;
@@ -357,14 +368,16 @@ impl LocalRegion {
             let write = Self::setting_write(namespace, &home, &tags, None);
             let stored = self.store_settings(vec![write], None, &admission).await;
             if let Err(RegionError::Conflict(_)) = stored {
-                // Whoever tends homes has finished it at the same time, or the home was moved by force: look again.
+                // The background task finished the handover concurrently, or the home was moved by
+                // force. Check again.
                 continue;
             }
             return stored;
         }
     }
 
-    /// What the partitions have when nothing is under way any more that relies on this region being the home.
+    /// Drains the operations that depend on this region being the home, then returns the version
+    /// vectors of the partitions.
     async fn drained_vectors(
         &self,
         namespace: &Namespace,
@@ -382,8 +395,8 @@ impl LocalRegion {
         Ok(context.partitions.vectors())
     }
 
-    /// Waits until every write that a partition leader of this region has received has ended, and
-    /// until this node has applied those that committed.
+    /// Waits until every write received by a partition leader of this region has ended, and until
+    /// this node has applied the committed ones.
     pub(crate) async fn settle_writes(&self) -> Result<(), RegionError> {
         let Some(groups) = &self.parts.groups else {
             return self.drain().await.map_err(RegionError::unavailable);
@@ -394,8 +407,8 @@ impl LocalRegion {
         self.catch_up_with_region(PartitionScope::All).await
     }
 
-    /// Waits for the writes of clients that have gone away, which are made nevertheless. An error says why the outcome of some is not
-    /// known.
+    /// Waits for all pending writes, which complete even if their clients have disconnected. The
+    /// error explains why the outcome of some writes is unknown.
     async fn drain(&self) -> Result<(), String> {
         for partition in self.parts.partitions.iter() {
             partition.drain().await.map_err(|error| error.to_string())?;
@@ -408,8 +421,8 @@ impl LocalRegion {
         trouble.map_or(Ok(()), Err)
     }
 
-    /// The entity tags of a namespace's settings. The catalog is as new or newer when this returns: an entry stands in the store a
-    /// moment before the catalog knows of it.
+    /// Returns the entity tags of a namespace's settings. Waits until the catalog, which lags
+    /// slightly behind the store, is at least as new as the tags.
     pub(super) async fn configuration_tags(&self, namespace: &Namespace) -> Result<SettingTags, RegionError> {
         let records = Setting::ALL.map(|setting| namespace::record_of(namespace, setting));
         self.system_tags(&records).await
@@ -421,7 +434,7 @@ impl LocalRegion {
         records: &[RecordId; N],
     ) -> Result<[Option<String>; N], RegionError> {
         let partition = SYSTEM_PARTITION;
-        // Another node of this region may have changed it.
+        // Another node of this region may have changed the records.
         self.catch_up_with_region(PartitionScope::Partition(partition))
             .await?;
         let store = self.parts.context.store.as_ref();
@@ -437,7 +450,8 @@ impl LocalRegion {
         loop {
             let tags = tags_now()?;
             self.parts.partitions[usize::from(partition.0)].drain().await?;
-            // What has just arrived from another region is no reason to refuse: it is what the change then rests on.
+            // If an update has just arrived from another region, base the change on that update
+            // instead of failing.
             if tags_now()? == tags {
                 return Ok(tags);
             }
@@ -448,8 +462,8 @@ impl LocalRegion {
         takeover.from == self.parts.context.identity.region && takeover.needs.is_none()
     }
 
-    /// Finishes hand-overs that a crash or a client that went away has left half-done; for ever. Of several nodes the one does
-    /// that leads the partition of the configuration.
+    /// Background loop that completes handovers interrupted by a crash or a client disconnect. Only
+    /// the leader of the partition that stores the configuration does this.
     pub(super) async fn tend_homes(&self) {
         let context = &self.parts.context;
         loop {
@@ -460,7 +474,7 @@ impl LocalRegion {
                 if !is_ours || !context.groups.leads(context.home_partition(&namespace)) {
                     continue;
                 }
-                // One that cannot be finished keeps no other waiting.
+                // A stuck handover must not block the others.
                 let finishing = tokio::time::timeout(TEND_TIMEOUT, self.finish_hand_over(&namespace));
                 let error = match finishing.await {
                     Ok(Ok(())) => continue,
@@ -493,7 +507,7 @@ fn system_write(
     WriteRequest::new(record.namespace, record.key, precondition, operation)
 }
 
-/// The settings that were given, and the home, if it is to be written.
+/// Returns the settings specified in `change`, plus the home setting if `says_home` is set.
 fn settings_to_write(
     change: &NamespaceChange,
     wanted: &NamespaceConfiguration,
@@ -537,7 +551,7 @@ fn unfinished(last: RegionId) -> RegionError {
     ))
 }
 
-/// The first step is made, whatever the second one has failed for.
+/// Builds the error for a handover whose first step committed and whose second step failed.
 fn begun(reason: &RegionError) -> RegionError {
     RegionError::Unavailable {
         reason: format!(

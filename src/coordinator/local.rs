@@ -1,4 +1,5 @@
-//! The region as a node of it serves it: reads from applied state, writes through the partitions.
+//! A node's interface to its region. Reads use the applied state, and writes go through the
+//! partitions.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -28,27 +29,24 @@ use crate::wire::session::TokenCodec;
 /// Renders the node's metrics; node-level code owns the registry.
 pub type RenderMetrics = Box<dyn Fn(&NodeContext) -> String + Send + Sync>;
 
-/// What a [`LocalRegion`] is made of.
+/// The components of a [`LocalRegion`].
 pub struct LocalParts {
-    /// The node.
     pub context: Arc<NodeContext>,
-    /// Its partitions, in order.
+    /// Partition handles, indexed by partition ID.
     pub partitions: Arc<[PartitionHandle]>,
-    /// Its shippers.
     pub shippers: Arc<[ShipperHandle]>,
-    /// The groups of its partitions; none where it has its region to itself.
+    /// The partitions' Raft groups. `None` in a single-node region.
     pub groups: Option<Arc<MultiRaft>>,
-    /// Tells what it shows to other nodes, and whom it trusts.
+    /// Returns this node's certificate and trusted CAs.
     pub credentials: ShowCredentials,
-    /// How old what reads show may be where the client does not say; zero is any age.
+    /// Default staleness bound for reads. Zero means unbounded.
     pub max_staleness: Duration,
-    /// Shows its metrics.
     pub render_metrics: RenderMetrics,
-    /// What it runs with.
+    /// The running configuration.
     pub configuration: Arc<dyn Configuration>,
 }
 
-/// A region, as one of its nodes serves it.
+/// A node's entry point for client and operator requests to its region.
 pub struct LocalRegion {
     pub(super) parts: LocalParts,
     pub(super) tokens: TokenCodec,
@@ -61,7 +59,6 @@ impl std::fmt::Debug for LocalRegion {
 }
 
 impl LocalRegion {
-    /// A region that serves.
     #[must_use]
     pub fn new(parts: LocalParts) -> Self {
         let context = &parts.context;
@@ -73,12 +70,13 @@ impl LocalRegion {
         }
     }
 
-    /// What the parts of the node share.
+    /// Returns the node's shared state.
     pub fn context(&self) -> &NodeContext {
         &self.parts.context
     }
 
-    /// Does what nobody asks for: finishes what a crash has interrupted, and keeps up with the other nodes; for ever.
+    /// Runs the coordinator's background loops: handover recovery, access key repair, usage refresh
+    /// and audit head publishing. Never returns.
     pub async fn tend(self: Arc<Self>) {
         tokio::join!(
             keep_going("finishing home region handovers", || Box::pin(self.tend_homes())),
@@ -90,12 +88,12 @@ impl LocalRegion {
         );
     }
 
-    /// From here on nothing new is admitted; what was admitted is finished.
+    /// Stops admitting new requests. In-flight requests run to completion.
     pub fn stop_admitting(&self) {
         self.parts.context.admissions.stop();
     }
 
-    /// Requests that are admitted and not finished.
+    /// Returns the number of admitted requests that have not finished.
     #[must_use]
     pub fn requests_under_way(&self) -> usize {
         self.parts.context.admissions.under_way()
@@ -114,7 +112,8 @@ impl LocalRegion {
         )))
     }
 
-    /// Stops sending to and taking from a region, or goes on with it; survives a restart.
+    /// Pauses or resumes replication with a region in both directions. The setting survives
+    /// restarts.
     pub async fn set_paused(&self, peer: &RegionId, is_paused: bool) -> Result<(), RegionError> {
         let context = &self.parts.context;
         self.check_peer(peer)?;
@@ -130,12 +129,13 @@ impl LocalRegion {
         Ok(())
     }
 
-    /// Who answers: the region's name.
+    /// Returns the local region's ID.
     pub fn region(&self) -> RegionId {
         self.parts.context.identity.region
     }
 
-    /// Admits a request of which `body_bytes` are here, and which was made with a key if `usage` is given.
+    /// Admits a request with `body_bytes` of buffered body. If `usage` is given, the request also
+    /// counts against that client's share.
     pub fn admit(&self, body_bytes: usize, usage: Option<&Arc<KeyUsage>>) -> Result<Admission, RegionError> {
         let context = &self.parts.context;
         let (share, expelled) = (usage.and_then(|usage| usage.share()), context.groups.expelled());
@@ -149,13 +149,14 @@ impl LocalRegion {
         admitted
     }
 
-    /// Whether requests of low priority are refused now, so that the others get the room; those that ask are counted.
+    /// Returns `Some` if a low-priority request must be shed to free capacity for other requests,
+    /// and counts the rejection.
     pub fn shed_low_priority(&self) -> Option<Shedding> {
         self.parts.context.health.shed_low_priority()
     }
 
-    /// As [`read`], of many rows: outside the runtime's worker threads, when it is its turn. The admission lasts as long as the reading,
-    /// also when the client goes away.
+    /// Runs a multi-row [`read`] on a blocking thread once a scan permit is available. The
+    /// admission is held until the scan ends, even if the client disconnects.
     pub(super) async fn scan(
         &self,
         query: Query,
@@ -174,22 +175,23 @@ impl LocalRegion {
             .unwrap_or_else(|error| Err(RegionError::Internal(format!("scan failed: {error}"))))
     }
 
-    /// A namespace's configuration; defaults if it has none.
+    /// Returns a namespace's configuration, or the defaults if it was never configured.
     pub fn namespace(&self, namespace: &Namespace) -> NamespaceConfiguration {
         self.parts.context.namespaces.get(namespace)
     }
 
-    /// The state of this node and its links.
+    /// Returns the status of this node and its links.
     pub fn status(&self) -> StatusView {
         status::status(&self.parts.context, (self.parts.credentials)())
     }
 
-    /// How far this node is with reading all its rows again.
+    /// Returns this node's scrub progress.
     pub fn scrub(&self) -> ScrubProgress {
         self.parts.context.scrub().clone()
     }
 
-    /// Lets it do so at once. Where regions differ, the rows of `trusted` are right, if it is given.
+    /// Starts a scrub immediately. If `trusted` is set, that region's rows win wherever regions
+    /// differ.
     pub fn begin_scrub(&self, trusted: Option<RegionId>) -> Result<ScrubProgress, RegionError> {
         let context = &self.parts.context;
         if let Some(trusted) = trusted.filter(|trusted| *trusted != context.identity.region) {
@@ -207,12 +209,12 @@ impl LocalRegion {
         Ok(self.scrub())
     }
 
-    /// The configuration that this node runs with.
+    /// Returns this node's running configuration.
     pub fn configuration(&self) -> ConfigurationView {
         self.parts.configuration.view()
     }
 
-    /// See [`Configuration::reload`].
+    /// Reloads this node's configuration. See [`Configuration::reload`].
     pub fn reload_configuration(&self) -> Result<ConfigurationView, RegionError> {
         let members = match &self.parts.groups {
             Some(groups) => groups.region_nodes(),
@@ -222,18 +224,19 @@ impl LocalRegion {
         self.parts.configuration.reload(&members)
     }
 
-    /// Whether this node serves, and whether the region should receive traffic.
+    /// Reports whether this node is serving and whether the region should receive traffic.
     pub fn health(&self) -> HealthView {
         status::health(&self.parts.context)
     }
 
-    /// The metrics in Prometheus text format.
+    /// Renders the metrics in Prometheus text format.
     pub fn metrics(&self) -> String {
         (self.parts.render_metrics)(&self.parts.context)
     }
 }
 
-/// Reads what a node holds, of these partitions. Listings leave out what has expired.
+/// Runs a query against the local replicas of the partitions in `scope`. Listings omit expired
+/// records.
 #[expect(clippy::too_many_lines, reason = "one short match arm per query type")]
 pub(super) fn read(
     context: &NodeContext,

@@ -1,4 +1,5 @@
-//! What a node can guarantee for its region: which copies it holds, how old they can be, and whether it is the home of a namespace.
+//! Node-local checks behind the consistency guarantees: which replicas the node holds, how stale
+//! they can be, and whether its region is a namespace's home.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -18,25 +19,29 @@ use crate::model::partition_set::{PartitionScope, PartitionSet};
 use crate::model::record::Version;
 use crate::ports::clock::Clock as _;
 
-/// How long what others have acknowledged may be on its way by itself before it is asked for.
+/// How long to wait for log shipping to deliver acknowledged changes before fetching them.
 pub(super) const SHIPMENT_TIMEOUT: Duration = Duration::from_millis(30);
 
-/// This region does not have what others have, so it does not answer.
+/// This region cannot serve a request until a resync completes.
 #[derive(Debug)]
 pub(super) struct Unfilled {
-    /// A region that can answer instead; none while it is not known, or where this one can in a moment.
+    /// A region that can serve the request instead. `None` if there is no known fallback or this
+    /// region is almost ready.
     pub(super) elsewhere: Option<RegionId>,
-    /// How far it is, for people.
+    /// Human-readable description of the resync progress.
     pub(super) reason: String,
 }
 
-/// The right to act as the home of a namespace.
+/// Permission to act as a namespace's home region.
 #[derive(Debug)]
 pub(super) enum AtHome {
-    /// Counts as long as it is held: a hand-over waits until all are given back. Where a node has its region to itself.
+    /// A guard that is valid while held, because a handover waits until all guards are dropped.
+    /// Used in single-node regions.
     Held { _until_done: Arc<()> },
-    /// By this configuration, as far as this node knows. Among several nodes it lags behind, so that writes have the leaders of
-    /// their partitions look again ([`Reliance::Home`](crate::region::Reliance::Home)), and reads look again when they have read
+    /// Based on this version of the home setting in the node's cache. Used in multi-node regions.
+    ///
+    /// The cache can be stale, so the partition leader rechecks writes
+    /// ([`Reliance::Home`](crate::region::Reliance::Home)), and reads are rechecked after they run
     /// ([`LocalRegion::is_still_home`]).
     By(Option<Version>),
 }
@@ -46,15 +51,17 @@ impl LocalRegion {
         scope.partitions(self.parts.context.identity.partitions)
     }
 
-    /// The partitions of which this node has no copy.
+    /// Returns the partitions in `scope` that have no replica on this node.
     pub fn not_held(&self, scope: PartitionScope) -> PartitionSet {
         let groups = &self.parts.context.groups;
         let partitions = self.partitions_of(scope);
         partitions.filter(|partition| !groups.holds(*partition)).collect()
     }
 
-    /// A number while this node holds all of what is asked for. What was read counts if it is the same before and after:
-    /// otherwise some of it may have gone in between.
+    /// Returns a generation number for the local replicas in `scope`, or `None` if any is missing.
+    ///
+    /// A read is valid only if the number is the same before and after it. Otherwise a replica may
+    /// have been dropped in between.
     pub fn holding(&self, scope: PartitionScope) -> Option<u64> {
         let groups = &self.parts.context.groups;
         self.partitions_of(scope)
@@ -62,7 +69,7 @@ impl LocalRegion {
             .sum()
     }
 
-    /// The cluster, and its regions.
+    /// Returns the cluster name and all its regions.
     pub fn cluster(&self) -> (ClusterName, Vec<RegionId>) {
         let context = &self.parts.context;
         let mut regions: Vec<RegionId> = context.peers.iter().map(|peer| peer.region()).collect();
@@ -70,13 +77,15 @@ impl LocalRegion {
         (context.identity.cluster, regions)
     }
 
-    /// Whether this region lacks what others have of these partitions, or of how namespaces are configured.
+    /// Returns `Some` if this region still needs a resync of the partitions in `scope` or of the
+    /// namespace configurations.
     pub(super) fn unfilled(&self, scope: PartitionScope) -> Option<Unfilled> {
         let (context, groups) = (&self.parts.context, &self.parts.context.groups);
         if self.holding(scope).is_some() && groups.holds(REGION_GROUP) {
             return None;
         }
-        // What one of several nodes does not hold another one may have, unless the region lacks it.
+        // In a multi-node region, another node may hold the partition, unless the whole region is
+        // missing it.
         let is_filled = |partition: PartitionId| groups.is_filled(partition);
         let has_all = is_filled(REGION_GROUP) && self.partitions_of(scope).all(is_filled);
         if has_all && !groups.is_alone() {
@@ -90,8 +99,10 @@ impl LocalRegion {
         })
     }
 
-    /// How old what is applied here can be, at most, against what other regions have acknowledged; none while one of
-    /// them was not heard of since the start. 0 where there are no others.
+    /// Returns an upper bound on how far the local state lags behind writes acknowledged in other
+    /// regions.
+    ///
+    /// Returns `None` until every peer has reported since startup, and zero if there are no peers.
     pub fn staleness(&self, scope: PartitionScope) -> Option<Duration> {
         let context = &self.parts.context;
         let now = context.clock.tick();
@@ -110,17 +121,20 @@ impl LocalRegion {
         Some(now.after(oldest))
     }
 
-    /// How old what reads at `eventual` and `local_quorum` show may be where the client does not say: longer while the
-    /// region is degraded. None is any age.
+    /// Returns the default staleness bound for `eventual` and `local_quorum` reads, or `None` if
+    /// unbounded. The bound is relaxed while the region is degraded.
     pub fn staleness_allowance(&self) -> Option<Duration> {
         let usual_ms = u64::try_from(self.parts.max_staleness.as_millis()).unwrap_or(u64::MAX);
         let allowed_ms = self.parts.context.health.staleness_allowance_ms(usual_ms);
         (usual_ms > 0).then(|| Duration::from_millis(allowed_ms))
     }
 
-    /// Waits until everything is here that any node of this region has answered for before the call: reads of applied
-    /// state are linearizable within the region then. At once where this node has its region to itself; an error, at once too, when
-    /// too few nodes of the region can be heard.
+    /// Waits until this node has applied everything that any node of the region acknowledged or
+    /// returned before the call. Subsequent local reads are linearizable within the region. Returns
+    /// immediately in a single-node region.
+    ///
+    /// # Errors
+    /// Fails immediately if too few nodes of the region are reachable.
     pub async fn catch_up_with_region(&self, scope: PartitionScope) -> Result<(), RegionError> {
         let Some(groups) = &self.parts.groups else {
             return Ok(());
@@ -149,31 +163,35 @@ impl LocalRegion {
         self.catch_up_with_region(scope).await
     }
 
-    /// Acts as the home of a namespace, if this region is.
+    /// Acquires permission to act as a namespace's home region. Fails if this region is not the
+    /// active home.
     pub(super) fn at_home(&self, namespace: &Namespace, scope: PartitionScope) -> Result<AtHome, NotHome> {
         let context = &self.parts.context;
         if self.parts.groups.is_some() {
-            // Before the look: if it changes in between, that shows when it is looked at again.
+            // Read the version first, so that the later recheck detects a concurrent change.
             let version = context.namespaces.home_version(namespace);
             check_home(context, namespace, scope)?;
             return Ok(AtHome::By(version));
         }
         check_home(context, namespace, scope)?;
         let guard = context.homes.enter(namespace);
-        // Once more: a hand-over that begins after this look waits for the guard.
+        // Check again while holding the guard. Any handover that starts after this check waits for
+        // the guard.
         check_home(context, namespace, scope)?;
         Ok(AtHome::Held { _until_done: guard })
     }
 
-    /// Waits until what any node of this region knows of a namespace's configuration is known here, as [`Self::catch_up_with_region`].
+    /// Runs [`Self::catch_up_with_region`] for the partition that stores a namespace's
+    /// configuration.
     pub async fn catch_up_with_configuration(&self, namespace: &Namespace) -> Result<(), RegionError> {
         let partition = self.parts.context.home_partition(namespace);
         self.catch_up_with_region(PartitionScope::Partition(partition))
             .await
     }
 
-    /// Whether nobody else can have acted as the home of a namespace from when that right was given until this was called:
-    /// what was read between is what the home has. Where not, the region may be the home again.
+    /// Returns whether this region has been the namespace's home without interruption since
+    /// `at_home` was acquired, which validates reads made in that period. Even after `false`, the
+    /// region may be the home again.
     pub(super) async fn is_still_home(
         &self,
         namespace: &Namespace,
@@ -183,7 +201,8 @@ impl LocalRegion {
             return Ok(true);
         };
         self.catch_up_with_configuration(namespace).await?;
-        // Not whether it is the home: it may have been moved away and back, with writes elsewhere in between.
+        // Compare versions rather than regions. The home may have moved away and back, with writes
+        // elsewhere in between.
         Ok(self.parts.context.namespaces.home_version(namespace) == *version)
     }
 }

@@ -1,13 +1,19 @@
-//! One request of a client or an operator: where it runs, what it waits for, and its answer. Knows no protocol of clients: other nodes
-//! get a request as it is, and do the same with it.
+//! Routes and executes client and operator requests, and enforces their consistency guarantees.
+//!
+//! The coordinator is independent of client protocols. Nodes forward requests in the same form and
+//! execute them in the same way.
 //!
 //! ```text
-//! execute ──> Guard::enter ──> read or write here ──> Guard::finish ──> Response
-//!                  └─────────> another region or node (`forward`), or the nodes that together hold all of it (`gather`)
+//! execute ──> Guard::enter ──> local read or write ──> Guard::finish ──> Response
+//!                  ├─────────> another region or node (`forward`)
+//!                  └─────────> several nodes that together hold the data (`gather`)
 //! ```
-//! A guarantee that is not met in time is an error that says whether the write was made; never a silent success.
 //!
-//! [`LocalRegion`] is what a node offers of its region: its rows, namespaces and their homes, nodes, links, status.
+//! If a guarantee cannot be met in time, the request fails with an error that states whether the
+//! write was applied. It never succeeds with a weaker guarantee.
+//!
+//! [`LocalRegion`] is a node's interface to its region: rows, namespaces and their home regions,
+//! nodes, links and status.
 
 mod access_keys;
 mod audit_head;
@@ -61,44 +67,44 @@ pub(crate) use chunks::ChunkSource;
 pub(crate) use forward::Way;
 pub use local::{LocalParts, LocalRegion, RenderMetrics};
 
-/// How often a home that moves, or a copy that comes, is looked for.
+/// Retry interval while waiting for a home region to move or a replica to become available.
 const POLL: Duration = Duration::from_millis(20);
 
-/// What a request is answered, by this node or another one.
+/// The response to a request, produced by this node or received from another.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct Response {
-    /// The region that has answered.
+    /// The region that served the request.
     pub(crate) region: RegionId,
-    /// Which of its nodes leads what was asked for; none for several partitions, or where a node has its region to itself.
+    /// Leader of the request's partition. `None` for multi-partition requests and in single-node
+    /// regions.
     pub(crate) leader: Option<NodeId>,
-    /// The level that it was asked at; none where the namespace has one that the node does not know.
+    /// The effective consistency level. `None` if this node does not recognize the namespace's
+    /// default level.
     pub(crate) level: Option<Consistency>,
-    /// How far other nodes of the region must have applied the partition to show what was written.
+    /// Raft index that other nodes of the region must apply before the write is visible on them.
     applied: RaftIndex,
-    /// The answer, or why there is none.
     pub(crate) result: Result<Answered, RegionError>,
 }
 
-/// An answer.
+/// The result of a successful request, with its consistency metadata.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct Answered {
-    /// It.
     pub(crate) answer: Answer,
-    /// Covers what the client had seen, and what this shows or has written.
+    /// Token covering the client's previous session and everything that this request read or wrote.
     pub(crate) session: SessionToken,
-    /// How old what was read can be, rounded up; none where nobody knows, and of writes.
+    /// Upper bound on the staleness of a read, rounded up. `None` for writes, or if unknown.
     pub(crate) staleness_ms: Option<u64>,
-    /// The policy of the namespace.
+    /// The namespace's conflict policy.
     pub(crate) policy: ConflictPolicy,
 }
 
-/// A request that is worked on.
+/// The state of an in-flight request.
 #[derive(Clone, Copy)]
 struct Execution<'a> {
     region: &'a LocalRegion,
     request: &'a Request,
     admission: &'a Admission,
-    /// See [`Response::level`].
+    /// The effective consistency level, as in [`Response::level`].
     level: Option<Consistency>,
     scope: PartitionScope,
     begun: Instant,
@@ -106,7 +112,8 @@ struct Execution<'a> {
 }
 
 impl LocalRegion {
-    /// Answers a request, here or wherever it belongs. Dropping the future does not undo its writes.
+    /// Executes a request, forwarding it if necessary. Dropping the future does not undo its
+    /// writes.
     pub(crate) fn execute<'a>(
         &'a self,
         request: &'a Request,
@@ -143,7 +150,7 @@ impl LocalRegion {
         level == Some(Consistency::GlobalQuorum) || keeps_bucket_level()
     }
 
-    /// The level that a request asks for, or else its namespace.
+    /// Returns the request's consistency level, falling back to the namespace's default.
     fn level_of(&self, request: &Request) -> Option<Consistency> {
         let default = || {
             self.context().namespaces.read(&request.namespace, |namespace| {
@@ -156,7 +163,7 @@ impl LocalRegion {
 
 impl Execution<'_> {
     async fn respond(mut self) -> Response {
-        // Boxed: it is needed for a moment after a start.
+        // Boxed because this is only needed briefly after startup.
         if !self.region.context().groups.knows_configurations()
             && let Err(error) = Box::pin(self.learn_configuration()).await
         {
@@ -175,7 +182,9 @@ impl Execution<'_> {
         response
     }
 
-    /// Level, conflict policy and home of a namespace must not be those of before this node was started. Reads at `eventual` need no other node.
+    /// Catches up with the namespace configuration after startup, so that the request does not use
+    /// an outdated consistency level, conflict policy or home region. `eventual` reads skip this
+    /// because they must not depend on other nodes.
     async fn learn_configuration(&mut self) -> Result<(), RegionError> {
         let request = self.request;
         if request.is_read() && (!request.is_of_records() || self.level == Some(Consistency::Eventual)) {
@@ -190,7 +199,7 @@ impl Execution<'_> {
         Ok(())
     }
 
-    /// An answer of this node.
+    /// Wraps a result in a response from this node.
     fn response(&self, result: Result<Answered, RegionError>) -> Response {
         let context = self.region.context();
         let (mut leader, mut applied) = (None, RaftIndex::default());
@@ -234,7 +243,7 @@ impl Execution<'_> {
                             let row = row.map(|row| row.unwrap_or_else(|| Row::empty(id.record.record_type)));
                             row.map(Answer::Row).map_err(RegionError::from)
                         }
-                        // Boxed: single records need no room for it.
+                        // Boxed to keep the future small for single-record requests.
                         Action::Read(query) => Box::pin(self.read(query)).await,
                         Action::Configure(change, idempotency) => {
                             Box::pin(self.configure(change, idempotency.clone())).await
@@ -250,12 +259,13 @@ impl Execution<'_> {
                     }
                 }
             }
-            // Nothing was done. The new home, or who has a copy, is about to be known here too.
+            // Nothing was executed. Wait for the new home region or replica placement to reach this
+            // node, then retry.
             sleep(POLL).await;
         }
     }
 
-    /// Refuses what cannot be met, whoever answers.
+    /// Rejects consistency requirements that cannot be met regardless of where the request runs.
     fn check(&self) -> Result<(), RegionError> {
         let Some(level) = self.level else {
             let name = self.region.namespace(&self.request.namespace).default_consistency;
@@ -289,8 +299,10 @@ impl Execution<'_> {
         self.deadline.saturating_duration_since(Instant::now())
     }
 
-    /// The conflict policy of the namespace. Of a write that another node of this region has passed on, that node says so: where a client
-    /// has configured the namespace, its next write has the policy.
+    /// Returns the namespace's conflict policy.
+    ///
+    /// A write forwarded within the region uses the forwarding node's policy, so that a client's
+    /// configuration change applies to its next write through the same node.
     fn policy(&self) -> ConflictPolicy {
         if let Action::Write(transaction) = &self.request.action
             && self.request.origin.node.is_some()
@@ -301,7 +313,8 @@ impl Execution<'_> {
         namespaces.read(&self.request.namespace, |namespace| namespace.conflict_policy)
     }
 
-    /// Nothing was done, since a guarantee was not met in time.
+    /// Builds the error for a guarantee that was not met in time, with nothing written. `why` is
+    /// followed by "within N ms".
     fn late(&self, why: &str) -> RegionError {
         RegionError::TimedOut {
             reason: format!(
@@ -313,7 +326,7 @@ impl Execution<'_> {
         }
     }
 
-    /// The outcome of a write was not known in time. It may still be made.
+    /// Builds the error for a write that timed out and may still commit.
     fn unknown_in_time(&self) -> RegionError {
         RegionError::TimedOut {
             reason: format!(
@@ -326,8 +339,8 @@ impl Execution<'_> {
         }
     }
 
-    /// Makes writes of one partition, which this node leads, all in one commit or none: returns after they are durable and visible in this
-    /// region. The admission is held until they are done.
+    /// Atomically commits a transaction to a partition that this node leads. Returns once the
+    /// writes are durable and visible in this region. The admission is held until they complete.
     async fn write(&self, transaction: &Transaction, reliance: Reliance) -> Result<Answer, RegionError> {
         let (parts, partition) = (&self.region.parts, self.scope.only());
         let mut transaction = transaction.clone();
@@ -337,12 +350,13 @@ impl Execution<'_> {
         let trace = |trace| Box::new(WriteTrace::new(trace, parts.context.clock.now()));
         admission.trace = self.request.trace.map(trace);
         let written = match &parts.groups {
-            // Boxed: a region of one node needs no room for it.
+            // Boxed to keep the future small in single-node regions.
             Some(groups) => {
                 let writing = Box::pin(groups.write(reliance, partition, transaction, admission));
                 timeout_at(self.deadline, writing).await
             }
-            // Whoever relies on the region being the home holds the right to it.
+            // No home check is needed here, because the caller holds the home guard if the write
+            // requires it.
             None => {
                 let handle = &parts.partitions[usize::from(partition.0)];
                 timeout_at(self.deadline, handle.write(None, transaction, admission)).await
@@ -351,12 +365,12 @@ impl Execution<'_> {
         Ok(Answer::Written(written.map_err(|_| self.unknown_in_time())??))
     }
 
-    /// Reads what this node holds.
+    /// Runs a query against the local replicas.
     async fn read(&self, query: &Query) -> Result<Answer, RegionError> {
         if let Query::Namespaces(None) = query {
             self.admission.throttle().await;
         }
-        // Little work: it needs no turn.
+        // These queries are cheap and need no scan permit.
         if let Query::Configuration(_)
         | Query::Namespaces(_)
         | Query::Digests

@@ -1,4 +1,4 @@
-//! The nodes of the region, for operators.
+//! Operator commands for listing and changing the region's nodes.
 
 use crate::context::errors::RegionError;
 use crate::context::views::{NodeState, NodesView, RegionNodeView};
@@ -7,7 +7,7 @@ use crate::model::agreement::{ChangeNodeError, NodeChange};
 use crate::model::ids::NodeId;
 
 impl LocalRegion {
-    /// The nodes of this region, and what they are to it, by the word of those that lead.
+    /// Returns the region's nodes and their membership state, as reported by the partition leaders.
     pub async fn nodes(&self) -> NodesView {
         if let Some(groups) = &self.parts.groups {
             return groups.nodes_view().await;
@@ -31,8 +31,8 @@ impl LocalRegion {
         }
     }
 
-    /// Changes what a node is to this region. Returns when that is agreed on; what follows takes its time, as
-    /// [`LocalRegion::nodes`] shows.
+    /// Changes a node's membership state. Returns once the change is committed. Rebalancing
+    /// continues in the background, and [`LocalRegion::nodes`] reports its progress.
     pub async fn change_node(&self, node: NodeId, change: NodeChange) -> Result<(), RegionError> {
         let Some(groups) = &self.parts.groups else {
             return Err(RegionError::Conflict(format!(

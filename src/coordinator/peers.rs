@@ -1,4 +1,4 @@
-//! Requests of other nodes, of this region and of others: answered as those of clients are.
+//! Handles requests from other nodes, in any region, through the same path as client requests.
 
 use std::time::Duration;
 
@@ -24,7 +24,7 @@ impl AnswerPeers for LocalRegion {
     async fn answer(&self, from: PeerNode, request: &[u8]) -> Result<Bytes, DecodeError> {
         let mut request = match PeerRequest::decode(request)? {
             PeerRequest::Execute(request) => request,
-            // However much there is to do.
+            // Status and digest requests bypass admission control.
             PeerRequest::Status => return Ok(encode_answer(&self.status())),
             PeerRequest::Digest => return Ok(encode_answer(&self.digest().await)),
             PeerRequest::ConfirmSettings { change, timeout } => {
@@ -59,25 +59,25 @@ impl AnswerPeers for LocalRegion {
             breaches.note(Breach::Administration, &from, &reason);
             return refused(RegionError::Invalid(reason));
         }
-        // Whoever has passed it on may not have heard yet that a key was revoked, or let strangers do more. Its word for a client can only take
-        // away from what is known here.
+        // Authorize again, because the forwarding node may have missed a key revocation or may
+        // allow more anonymous access. Forwarding never grants more than the local rules allow.
         if let Err(error) = self.context().authorize(&request, &PolicyBudget::default()) {
             return refused(error);
         }
         let admission = match self.admit_for_peer(&request) {
             Ok(admission) => admission,
-            // It stops or was removed, and others lead: whoever has asked looks for the next one.
+            // This node is stopping or was removed. `NotLeader` makes the sender try another node.
             Err(RegionError::Unavailable { .. }) => {
                 return refused(RegionError::NotLeader { leader: None });
             }
             Err(error) => return refused(error),
         };
         let answer = encode_answer(&self.execute(&request, &admission).await);
-        // What was done is told in few bytes, and not to be refused.
+        // Write responses are small and must not be rejected after the write has run.
         if !request.is_read() || answer.len() <= limits::SMALL_ANSWER_BYTES_MAX {
             return Ok(answer);
         }
-        // `>`: what is exactly as large as the limit is taken.
+        // The limit is inclusive.
         if answer.len() > limits::FORWARDED_ANSWER_BYTES_MAX {
             let node = self.context().identity.node;
             return refused(RegionError::unavailable(format!(
@@ -90,8 +90,9 @@ impl AnswerPeers for LocalRegion {
     }
 }
 
-/// Whether other regions may pass a request on to this one: only what clients ask of records and namespaces. Operators ask the region that they
-/// mean, and what is the store's own each region reads and writes itself.
+/// Returns whether a request may be forwarded between regions, which is true only for client
+/// requests on records and namespaces. Operators address a region directly, and each region reads
+/// and writes system records itself.
 pub(super) fn is_of_clients(request: &Request) -> bool {
     let is_theirs = |asked: Asked<'_>| match asked.resource {
         Resource::Namespace(namespace) => !namespace.is_system(),
@@ -116,7 +117,7 @@ impl LocalRegion {
         self.admit(body_bytes, usage.as_ref())
     }
 
-    /// The answer to what was not worked on.
+    /// Builds the response for a rejected request.
     fn refusal(&self, request: &Request, error: RegionError) -> Response {
         Response {
             region: self.region(),

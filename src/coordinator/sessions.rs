@@ -1,6 +1,8 @@
-//! Session tokens: waiting for what a client has seen, and telling it what it has seen now (decision 0015).
+//! Session tokens: waits for the changes that a client has observed, and issues updated tokens
+//! (decision 0015).
 //!
-//! A token has one stamp for each region. A request waits until each partition that it touches has all changes up to these stamps.
+//! A token holds one timestamp per region. A request waits until every partition that it touches
+//! has applied all changes up to those timestamps.
 
 use std::collections::BTreeMap;
 
@@ -25,18 +27,18 @@ use crate::wire::session::TokenError;
 use crate::wire::values;
 
 impl LocalRegion {
-    /// A session token as clients carry it.
+    /// Encodes a session token in the text form used by clients.
     pub fn session_text(&self, token: &SessionToken) -> String {
         URL_SAFE_NO_PAD.encode(self.tokens.encode(token))
     }
 
-    /// What a client's token has seen.
+    /// Decodes a session token sent by a client.
     pub fn read_session(&self, text: &str) -> Result<SessionToken, TokenError> {
         let bytes = URL_SAFE_NO_PAD.decode(text).map_err(|_| TokenError::Malformed)?;
         self.tokens.decode(&bytes)
     }
 
-    /// Waits until everything that a client has seen was applied here.
+    /// Waits until this node has applied all changes covered by `token`.
     pub async fn wait_for_session(
         &self,
         scope: PartitionScope,
@@ -48,11 +50,12 @@ impl LocalRegion {
         }
         let context = &self.parts.context;
         let own = token.stamp(context.identity.region);
-        // Another node of the region may have made them.
+        // The session's local changes may have been written on another node of the region.
         while own > Hlc::ZERO && self.catch_up_for_client(scope, admission).await.is_err() {
             tokio::time::sleep(SHIPMENT_TIMEOUT).await;
         }
-        // Its own changes are here, unless it has never made them: the token is of an incarnation whose end was lost, or made up.
+        // Local changes are now present, unless the token is forged or comes from an incarnation
+        // whose last changes were lost.
         self.wait_for_own_stamp(own, admission).await;
         // After a rollback, a newer write can pass that check before the session's write is back.
         let is_recovering = |partition| context.is_missing_own_changes(partition);
@@ -62,7 +65,8 @@ impl LocalRegion {
         let covered = async {
             for partition in self.partitions_of(scope) {
                 let is_covered = |view: &PartitionView| {
-                    // Who asked goes elsewhere then; not for the configurations, which are everywhere.
+                    // Stop waiting for a partition held elsewhere, because the caller will forward
+                    // the request. The configuration partition is on every node.
                     (view.is_elsewhere && partition != REGION_GROUP)
                         || view.covers(token, context.identity.region)
                 };
@@ -72,9 +76,10 @@ impl LocalRegion {
         if self.parts.groups.is_none() {
             return covered.await;
         }
-        // The leaders of this region may have it already: a node that asks is told at once, others are some time later.
+        // The region's leaders may already have the changes. Querying them is faster than waiting
+        // for them to notify this node.
         let asking = async {
-            // An error means that nobody can tell now: then it comes by itself.
+            // On failure, the changes still arrive through normal replication.
             let _ = self.catch_up_for_client(scope, admission).await;
             std::future::pending::<()>().await;
         };
@@ -85,15 +90,18 @@ impl LocalRegion {
         }
     }
 
-    /// Waits until it is sure that the region has given out a stamp, so that all it was given to is here. Other nodes are asked, too: that
-    /// of a partition that this one does not hold it never applies itself, and that of one that others lead a little later.
+    /// Waits until this region is known to have issued a timestamp of at least `own`, so that the
+    /// changes up to it exist in the region.
+    ///
+    /// Also queries other nodes, because this node never sees the timestamps of partitions that it
+    /// does not hold, and sees those of partitions that it follows with a delay.
     async fn wait_for_own_stamp(&self, own: Hlc, admission: Option<&Admission>) {
         let known_here = self.parts.context.partitions.wait_for_own_stamp(own);
         let Some(groups) = &self.parts.groups else {
             return known_here.await;
         };
         let known_elsewhere = async {
-            // `>`: up to it everything is known to have been made.
+            // The reported timestamp is an inclusive bound.
             while own > groups.own_through_anywhere().await {
                 tokio::time::sleep(SHIPMENT_TIMEOUT).await;
                 if let Some(admission) = admission {
@@ -108,7 +116,7 @@ impl LocalRegion {
         }
     }
 
-    /// What of a token is not here yet, for people; empty if all is.
+    /// Returns the regions whose changes in `token` have not all been applied on this node.
     pub fn missing_of_session(&self, scope: PartitionScope, token: &SessionToken) -> Vec<RegionId> {
         let context = &self.parts.context;
         let partitions: Vec<_> = self.partitions_of(scope).collect();
@@ -132,7 +140,8 @@ impl LocalRegion {
             .collect()
     }
 
-    /// What a client has seen that has read here before the call, or has only written.
+    /// Returns a token that covers any local read made before the call. Set `has_written` if the
+    /// client only wrote.
     pub fn seen(&self, scope: PartitionScope, has_written: bool) -> Result<SessionToken, RegionError> {
         let mut token = SessionToken::default();
         let context = &self.parts.context;
@@ -141,8 +150,9 @@ impl LocalRegion {
                 note_all(&mut token, &view.stamps);
                 view.is_writing
             });
-            // An entry shows in reads as soon as it is in the store, and in the table a moment later. The state is written
-            // with the rows, so what is stored now covers what was read before. Writes are answered after both.
+            // An entry is readable in the store slightly before it appears in the partition table.
+            // The partition state is stored atomically with the rows, so it covers any earlier
+            // read. Writes are acknowledged only after both are updated.
             if has_written || !is_writing || mutation::is_on(Mutation::TokenFromTable) {
                 continue;
             }
@@ -157,7 +167,7 @@ impl LocalRegion {
         Ok(token)
     }
 
-    /// Whether what a client has seen does not lie too far in the future to be believed.
+    /// Returns whether the token's timestamps are within the allowed clock drift.
     pub fn is_believable(&self, token: &SessionToken) -> bool {
         let now = self.parts.context.clock.now();
         token
@@ -165,8 +175,11 @@ impl LocalRegion {
             .is_none_or(|stamp| check_stamp(now, stamp).is_ok())
     }
 
-    /// Takes note of what a client has seen, so that its next write has a greater stamp. Only of what is known to be here
-    /// (see [`Self::wait_for_session`]): tokens are not signed, and must not drive the clock.
+    /// Advances the hybrid clock past `token`, so that the client's next write gets a greater
+    /// timestamp.
+    ///
+    /// Call this only after [`Self::wait_for_session`]. Tokens are unsigned, and an unverified
+    /// token must not move the clock.
     pub fn observe(&self, token: &SessionToken) {
         if let Some(stamp) = token.highest() {
             self.parts.context.hybrid_clock.observe(stamp);

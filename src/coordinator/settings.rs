@@ -206,7 +206,7 @@ impl LocalRegion {
         let Some(groups) = &self.parts.groups else {
             return Ok(());
         };
-        // A node that is cut off from the majority must not confirm for its region.
+        // A node that is partitioned from the majority must not confirm for its region.
         self.catch_up_with_region(SYSTEM).await.map_err(drop)?;
         let confirming = groups.others().into_iter().map(|node| async move {
             let until = deadline.min(Instant::now() + NODE_TIMEOUT);

@@ -1,5 +1,7 @@
-//! How much namespaces take in the whole region. A node that has all partitions knows it; one that lacks some asks the others, once a second, so
-//! that quotas count wherever a write is made (decision 0038).
+//! Region-wide storage usage per namespace.
+//!
+//! A node that does not hold all partitions queries the other nodes once per second, so that quotas
+//! are enforced wherever a write runs (decision 0038).
 
 use std::time::Duration;
 
@@ -14,11 +16,11 @@ use crate::model::partition_set::PartitionScope;
 use crate::model::request::Query;
 use crate::model::usage::{NamespaceUsage, Usage};
 
-/// How often the others are asked.
+/// Interval between usage queries to other nodes.
 const INTERVAL: Duration = Duration::from_secs(1);
 
 impl LocalRegion {
-    /// What a namespace takes in this region.
+    /// Returns a namespace's storage usage in this region.
     pub(crate) async fn usage(
         &self,
         namespace: &Namespace,
@@ -39,7 +41,7 @@ impl LocalRegion {
         }
     }
 
-    /// Knows what the region has of namespaces with quotas, for ever.
+    /// Background loop that refreshes the region-wide usage while any namespace has a quota.
     pub(super) async fn tend_usage(&self) {
         let context = self.context();
         loop {
@@ -50,13 +52,13 @@ impl LocalRegion {
                 continue;
             }
             let gathering = async {
-                // It takes no place of a request: where there is most to do, quotas are used up soonest.
+                // Bypass admission limits, because quotas fill up fastest under heavy load.
                 let admission = Admissions::default().admit(0, context.groups.expelled())?;
                 self.gather_usage(None, &admission).await
             };
             match gathering.await {
                 Ok(found) => context.usage.set_gathered(Some(found)),
-                // What they have said last counts on.
+                // Keep using the last gathered values.
                 Err(error) => tracing::debug!(%error, "failed to gather namespace usage from other nodes"),
             }
         }

@@ -1,9 +1,11 @@
-//! Compares a partition with its other copies, leaf by leaf of its digest: first with those of this region's nodes, then with those of
-//! other regions. Copies with the same changes have the same rows, unless a fault has changed them. What most have is taken over then
-//! ([`reconcile`]).
+//! Anti-entropy: compares a partition's digest leaves with those of other replicas, first within
+//! the region and then across regions.
 //!
-//! Clients write meanwhile, so that copies hardly ever have the same changes at one moment. Rows for which a change is still on its way
-//! are left out: the log names them.
+//! Replicas that have applied the same changes have the same rows unless a fault altered them. In
+//! that case the majority's rows are adopted ([`reconcile`]).
+//!
+//! Under concurrent writes, replicas rarely have exactly the same changes. Rows with changes still
+//! in flight are identified from the log and excluded.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Display;
@@ -28,15 +30,16 @@ use crate::ports::store::{Family, Store};
 use crate::storage::partition::{ReadError, Scrub, rows_changed};
 use crate::wire::keys::row::RowKey;
 
-/// Until what was on its way between two copies has arrived.
+/// Time allowed for in-flight changes to arrive before the next step of a comparison.
 const BETWEEN_LOOKS: Duration = Duration::from_millis(500);
 
-/// Rows that are replaced in one write.
+/// Maximum number of rows replaced in one write.
 const ADOPTED_ROWS_MAX: usize = 16;
 
-/// What a copy is called: by its region, or by its node inside this one.
+/// Identifies a replica in a comparison: a region, or a node within this region.
 pub(super) trait CopyId: Copy + Ord + Display + Send + Sync + 'static {
-    /// Whether what is taken over is for all nodes of this region.
+    /// Whether the comparison is between regions, so that adopted rows apply to all nodes of this
+    /// region.
     const IS_REGION: bool;
 }
 
@@ -48,35 +51,35 @@ impl CopyId for NodeId {
     const IS_REGION: bool = false;
 }
 
-/// Another copy of a partition that can be asked now.
+/// A currently connected replica of a partition.
 pub(super) struct OtherCopy<Id> {
     id: Id,
     pub(super) connection: Arc<dyn Connection>,
-    /// It had other rows than this one the last time.
+    /// Whether the replica differed from the local one in the last comparison.
     has_differed: bool,
 }
 
-/// The copies of a partition that vote on its rows.
+/// The replicas that vote on a partition's rows.
 pub(super) struct Copies<Id> {
     own: Id,
     pub(super) others: Vec<OtherCopy<Id>>,
-    /// All but this one, also those that cannot be asked.
+    /// All other replicas, including unreachable ones.
     expected: Vec<Id>,
     trusted: Option<Id>,
 }
 
-/// What a comparison has left.
+/// The outcome of comparing a partition with other replicas.
 struct Compared<Id> {
-    /// Those of which it is known whether they differ.
+    /// Replicas for which the comparison was conclusive.
     known: BTreeSet<Id>,
-    /// Those that were away, or too far behind or ahead.
+    /// Replicas that were unreachable, or too far behind or ahead to compare.
     unknown: Vec<Id>,
     differing: BTreeSet<Id>,
     undecided_rows: usize,
 }
 
 impl Scrubber {
-    /// The copies of the nodes of this region.
+    /// Returns the partition's replicas on the nodes of this region.
     pub(super) fn nodes(&self, partition: PartitionId) -> Copies<NodeId> {
         let (context, own) = (&self.context, self.context.identity.node);
         let groups = self.groups.as_deref();
@@ -100,11 +103,11 @@ impl Scrubber {
         }
     }
 
-    /// The copies of all regions, each by the node that leads the partition there.
+    /// Returns the partition's replicas across regions, each represented by that region's leader.
     pub(super) fn regions(&self, partition: PartitionId) -> Copies<RegionId> {
         let context = &self.context;
         let others = context.peers.iter().filter_map(|peer| {
-            // Two of its nodes may say that they lead while one takes over from the other: one votes.
+            // Two nodes may claim leadership during a failover, but a region gets only one vote.
             let mut leaders = peer
                 .links()
                 .iter()
@@ -126,7 +129,8 @@ impl Scrubber {
         }
     }
 
-    /// Does it for a partition. With other regions only its leader does: what comes of that is for all nodes of the region.
+    /// Compares a partition with its other replicas. Only the leader compares with other regions,
+    /// because the outcome applies to all nodes of the region.
     pub(super) async fn compare(&self, partition: PartitionId) -> Result<(), ScrubError> {
         let context = &self.context;
         if context.groups.holds(partition) {
@@ -135,7 +139,7 @@ impl Scrubber {
                 .scrub()
                 .nodes_not_compared
                 .insert(partition, found.unknown);
-            // Else only the next entry would tell, which may never come.
+            // Otherwise the flag would stay stale until the next entry, which may never come.
             if let Some(leader) = context.groups.leader(partition)
                 && found.known.contains(&leader)
             {
@@ -148,7 +152,7 @@ impl Scrubber {
         }
         let links = || context.peers.iter().flat_map(|peer| peer.links());
         if !context.groups.leads(partition) {
-            // It is another node's to say.
+            // The leader reports differences between regions.
             context.scrub().undecided.remove(&partition);
             context.scrub().regions_not_compared.remove(&partition);
             for link in links() {
@@ -209,7 +213,8 @@ impl Scrubber {
         })
     }
 
-    /// In which of the wanted leaves the digests of other copies differ from the own one. Who is far ahead or behind gets what it lacks first.
+    /// Returns, for each replica, the selected digest leaves that differ from the local ones. Skips
+    /// replicas that are far ahead or behind, because replication must catch up first.
     async fn differing_leaves<Id: CopyId>(
         &self,
         partition: PartitionId,
@@ -242,7 +247,7 @@ impl Scrubber {
         Ok(found)
     }
 
-    /// Compares the rows in some leaves, and makes them those that most copies have.
+    /// Compares the rows in `leaves` and adopts the majority's rows where they differ.
     async fn compare_rows<Id: CopyId>(
         &self,
         partition: PartitionId,
@@ -269,7 +274,7 @@ impl Scrubber {
                 }
             }
         }
-        // The log names what has changed in between, once it is here.
+        // Wait for in-flight changes to reach the local log, which identifies the rows to exclude.
         tokio::time::sleep(BETWEEN_LOOKS).await;
         let (store, own_vector) = (Arc::clone(&context.store), seen.clone());
         let compare = move || -> Result<Reconciliation<Id>, ReadError> {
@@ -282,7 +287,8 @@ impl Scrubber {
             Ok(reconcile(own, &rows, &others, count, trusted))
         };
         let mut found = context.blocking.run(compare).await??;
-        // Rows that are on their way into their place do not agree yet.
+        // The result is invalid if the replica was being installed or replaced during the
+        // comparison.
         if held.is_none() || context.groups.holding_since(partition) != held {
             return Ok(Reconciliation::default());
         }
@@ -290,7 +296,8 @@ impl Scrubber {
         Ok(found)
     }
 
-    /// Replaces own rows, as they were `seen`, by those that are right.
+    /// Replaces incorrect local rows, which were read at version vector `seen`, with the reconciled
+    /// rows.
     async fn take_over<Id: CopyId>(
         &self,
         partition: PartitionId,
@@ -300,7 +307,7 @@ impl Scrubber {
     ) -> Result<(), ScrubError> {
         let wrong_rows = found.adopted.len();
         if Id::IS_REGION && !self.context.groups.is_alone() {
-            // An entry of the group has to reach its other nodes.
+            // Each row must fit in a Raft entry to reach the region's other nodes.
             let is_too_large = |repair: &mut RowRepair| {
                 let row = repair.row.as_ref();
                 row.is_some_and(|row| row.len() > limits::COMMIT_BYTES_MAX)
@@ -328,18 +335,18 @@ impl Scrubber {
             replaced = self.read_back(written.to_vec()).await?;
             self.context.scrub().note_repaired(replaced);
             if replaced < written.len() {
-                // Clients have written them meanwhile, or the disk has not taken them.
+                // Either clients overwrote the rows concurrently, or the disk did not store them.
                 self.context.scrub().doubted.insert(partition);
             }
         }
         if replaced < wrong_rows {
-            // They have what was not taken over.
+            // These replicas still differ, because some of their rows were not adopted.
             found.differing.append(&mut found.agreeing);
         }
         Ok(())
     }
 
-    /// Returns those at the end that were not written.
+    /// Writes `rows` in batches until one fails. Returns the rows that were not written.
     async fn adopt<'a, Id: CopyId>(
         &self,
         partition: PartitionId,
@@ -350,12 +357,13 @@ impl Scrubber {
         let mut rest = rows;
         while !rest.is_empty() {
             let mut bytes = 0;
-            // What they have now goes into the ledger with the same write, and may be large.
+            // Limit the row count as well, because the old values go to the conflict log in the
+            // same write and may be large.
             let fits = rest.iter().take(ADOPTED_ROWS_MAX).take_while(|row| {
                 bytes += size(row);
                 bytes <= limits::COMMIT_BYTES_MAX
             });
-            // One row always fits.
+            // Always include at least one row.
             let (portion, behind) = rest.split_at(fits.count().max(1));
             let adopt = match Id::IS_REGION {
                 true => Maintenance::Adopt(portion.to_vec(), seen.clone()),
@@ -371,7 +379,7 @@ impl Scrubber {
         rest
     }
 
-    /// How many of these rows the store has as they should be.
+    /// Reads repaired rows back and returns how many have the expected value.
     async fn read_back(&self, rows: Vec<RowRepair>) -> Result<usize, ScrubError> {
         let store = Arc::clone(&self.context.store);
         let read = move || -> Result<usize, ReadError> {
@@ -386,13 +394,15 @@ impl Scrubber {
     }
 }
 
-/// Whether few changes are missing on either side.
+/// Returns whether two version vectors are close enough for their replicas to be compared.
 fn are_near(one: &VersionVector, other: &VersionVector) -> bool {
-    // `<=`: so many are few.
+    // The limit is inclusive.
     one.changes_beyond(other).max(other.changes_beyond(one)) <= limits::COMPARED_CHANGES_MAX
 }
 
-/// The keys of all rows for which one side has a change that the other one lacks; none if the own log does not have all of these.
+/// Returns the keys of the rows touched by changes that only one of the version vectors covers.
+/// Returns `None` if the vectors are too far apart or the local log does not contain all of those
+/// changes.
 fn changed_between(
     store: &dyn Store,
     partition: PartitionId,
@@ -412,7 +422,7 @@ fn changed_between(
         .map(|(here, there)| here.into_iter().chain(there).collect()))
 }
 
-/// The record of a row, for people.
+/// Formats a row key as `namespace/key` for log messages.
 pub(super) fn name_of(key: &[u8]) -> String {
     RowKey::decode(key).map_or_else(
         |_| "an undecodable key".to_owned(),

@@ -1,7 +1,9 @@
-//! What is done from time to time: logs and the ledger are cut ([`retention`]), a full disk gets back what they took (`reclaim`), all rows
-//! are read again and compared with other regions (`scrubber`, `compare`), and somebody looks at the health of the region ([`watch`]).
+//! Periodic background work: truncating the partition logs and the conflict log ([`retention`]),
+//! reclaiming space on a full disk (`reclaim`), scrubbing rows and comparing replicas (`scrubber`,
+//! `compare`), and monitoring the region's health ([`watch`]).
 //!
-//! No request waits for any of it. Must not change rows itself: the partitions do.
+//! No request waits for this work. It must not modify rows directly: all changes go through the
+//! partitions.
 
 mod compare;
 mod conflict_log;

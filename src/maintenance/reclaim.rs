@@ -1,5 +1,5 @@
-//! Gives back the space that removed ranges still take, where the disk is full. More writes would do that in passing, and a full disk refuses
-//! them.
+//! Reclaims the space of deleted ranges when the disk is full. Compactions triggered by new writes
+//! normally do this, but a full disk rejects writes.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -8,19 +8,20 @@ use tokio::time::sleep;
 
 use crate::context::NodeContext;
 
-/// How often is looked whether the disk is full.
+/// Interval between checks for a full disk.
 const PAUSE: Duration = Duration::from_secs(30);
-/// After each attempt that has failed twice as long until the next, up to this: the store may have to be reopened first, which ends snapshots.
+/// Cap on the exponential backoff after failures. Retries are costly because the store may have to
+/// be reopened, which invalidates snapshots.
 const PAUSE_MAX: Duration = Duration::from_secs(600);
 
-/// Looks until it is aborted.
+/// Periodically reclaims space if the disk is full. Runs until aborted.
 pub(crate) async fn reclaim(context: Arc<NodeContext>) {
     let mut pause = PAUSE;
     loop {
         let store = Arc::clone(&context.store);
         // Compactions may take minutes.
         let reclaiming = context.blocking.run(move || store.reclaim());
-        let Ok(reclaimed) = reclaiming.await else { return }; // The runtime stops.
+        let Ok(reclaimed) = reclaiming.await else { return }; // The runtime is shutting down.
         pause = match reclaimed {
             Ok(()) => PAUSE,
             Err(error) => {

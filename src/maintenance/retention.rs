@@ -1,5 +1,5 @@
-//! Retention: forgets log entries that nobody needs, outcomes of writes with an idempotency key that have expired, and the
-//! oldest ledger entries over their limit.
+//! Retention: truncates log entries that are no longer needed, purges expired outcomes of writes
+//! with an idempotency key, and trims the conflict log to its limits.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -16,34 +16,34 @@ use crate::partition::{Maintenance, PartitionHandle, PartitionMessage};
 use crate::ports::error_chain;
 use crate::storage::partition::{ReadError, expired_outcomes, marks_from};
 
-/// How often logs are looked through.
+/// Interval between retention passes.
 const INTERVAL: Duration = Duration::from_secs(1);
-/// Over the limit, logs are cut to this share of it, so that it is not met again at once.
+/// Logs over their size limit are truncated to this percentage of it, so that they do not hit the
+/// limit again immediately.
 const CUT_TO_PERCENT: u64 = 90;
-/// Entries that one look at a log goes through: the next look goes on.
+/// Maximum number of entries scanned per log in one pass. The next pass continues with the rest.
 const ENTRIES_PER_LOOK_MAX: u32 = 100_000;
 
-/// A message to the actor.
+/// A message to the retention actor.
 #[derive(Debug)]
 pub enum RetentionMessage {
-    /// Look through logs and ledger.
+    /// Runs one retention pass.
     Look,
 }
 
-/// What the actor starts from.
+/// Startup arguments for the retention actor.
 #[derive(Debug)]
 pub struct RetentionArguments {
-    /// The node it is on.
     pub context: Arc<NodeContext>,
-    /// Its partitions, in order.
+    /// Partition handles, indexed by partition ID.
     pub partitions: Arc<[PartitionHandle]>,
 }
 
-/// The actor.
+/// Actor that runs periodic retention passes.
 #[derive(Debug)]
 pub struct RetentionActor;
 
-/// The actor's state.
+/// State of the retention actor.
 #[derive(Debug)]
 pub struct Retention {
     context: Arc<NodeContext>,
@@ -51,7 +51,8 @@ pub struct Retention {
     turn: u32,
     conflict_log: ConflictLogTrimmer,
     was_over_limit: bool,
-    /// This region's own changes that a log has forgotten and not all peers have acknowledged, by partition.
+    /// Local changes that were truncated from each partition's log before all peers acknowledged
+    /// them.
     forgotten: BTreeMap<PartitionId, VersionVector>,
 }
 
@@ -94,13 +95,13 @@ impl Retention {
     async fn look(&mut self) {
         self.note_limit();
         let (context, turn) = (Arc::clone(&self.context), self.turn);
-        // Scans may wait for the disk.
+        // Scans may block on disk I/O.
         let plan = self.context.blocking.run(move || {
             let ids = context.identity.partitions.ids();
             ids.map(|partition| (partition, plan_cut(&context, partition, turn)))
                 .collect::<Vec<_>>()
         });
-        let Ok(planned) = plan.await else { return }; // The runtime stops.
+        let Ok(planned) = plan.await else { return }; // The runtime is shutting down.
         for (partition, cut) in planned {
             match cut {
                 Ok(Some(cut)) => {
@@ -121,7 +122,8 @@ impl Retention {
         self.conflict_log.trim_if_due(&self.context).await;
     }
 
-    /// Other regions' changes reach the peers from their own regions.
+    /// Records the local changes that a truncation removes. Remote changes are ignored, because
+    /// peers receive them from their origin regions.
     fn note_forgotten(&mut self, partition: PartitionId, cut: &Cut) {
         let own = self.context.identity.region;
         let forgotten = cut.forgotten.iter().filter(|dot| dot.replica.region == own);
@@ -129,8 +131,11 @@ impl Retention {
         noted.merge(&forgotten.collect());
     }
 
-    /// Which peers need a resync: shown at once, also while they are away, and until they have what the log has forgotten
-    /// from elsewhere. The shipper finds out the same of what it has not shipped yet, when it comes to it.
+    /// Flags the peers that need a resync because they are missing truncated changes.
+    ///
+    /// The flag is set immediately, even for unreachable peers, and is cleared once a peer has
+    /// obtained the changes elsewhere. The shipper detects a gap only when it reaches entries that
+    /// it has not shipped.
     fn show_missing(&mut self) {
         let peers = &self.context.peers;
         for peer in peers {
@@ -145,7 +150,7 @@ impl Retention {
         });
     }
 
-    /// Names each partition a portion of the outcomes that have expired; it forgets them when it has nothing else to do.
+    /// Sends each partition a batch of expired idempotency outcomes, which it purges when idle.
     async fn forget_outcomes(&self) {
         let context = Arc::clone(&self.context);
         let plan = self.context.blocking.run(move || {
@@ -157,7 +162,7 @@ impl Retention {
             })
             .collect::<Vec<_>>()
         });
-        let Ok(planned) = plan.await else { return }; // The runtime stops.
+        let Ok(planned) = plan.await else { return }; // The runtime is shutting down.
         for (partition, expired) in planned {
             match expired {
                 Ok(expired) if expired.is_empty() => {}
@@ -173,7 +178,7 @@ impl Retention {
         }
     }
 
-    /// Says once when the logs pass their limit, and once when they are back under it.
+    /// Logs once when the logs exceed their size limit, and once when they are back within it.
     fn note_limit(&mut self) {
         let (bytes, limit) = (
             self.context.partitions.log_bytes(),
@@ -200,7 +205,7 @@ fn plan_cut(context: &NodeContext, partition: PartitionId, turn: u32) -> Result<
         0 => cut_bytes_min(partition, context.identity.partitions, turn),
         _ => 1,
     };
-    // `<`: so many are enough.
+    // Skip logs that are too small to be worth truncating.
     if view.log_bytes < bytes_min {
         return Ok(None);
     }
@@ -213,19 +218,20 @@ fn plan_cut(context: &NodeContext, partition: PartitionId, turn: u32) -> Result<
     let mut looked_at = 0;
     marks_from(context.store.as_ref(), partition, view.first_index, |mark| {
         looked_at += 1;
-        // `<=`: what is not applied yet stays, whoever has it.
+        // Never truncate entries that are not applied locally, even if all peers have them.
         mark.index <= view.applied_index && looked_at <= ENTRIES_PER_LOOK_MAX && cutter.consider(&mark)
     })?;
     Ok(cutter.finish().filter(|cut| cut.size_bytes >= bytes_min))
 }
 
-/// The share of a partition in what all logs have over their limit.
+/// Returns a partition's proportional share of the bytes to truncate when the logs exceed their
+/// total limit.
 fn excess_bytes(context: &NodeContext, log_bytes: u64) -> u64 {
     let (total, limit) = (
         context.partitions.log_bytes(),
         context.replication.log_retention_bytes,
     );
-    // `<=`: the limit itself may be reached.
+    // The limit is inclusive.
     if total <= limit {
         return 0;
     }

@@ -1,6 +1,8 @@
-//! Reads all rows of this node again and again, and makes those right that have changed on the disk without having been written
-//! ([`repair`](crate::model::repair)): RocksDB finds blocks that are damaged, but not rows that a fault has written. Then the partition is
-//! [compared](super::compare) with its other copies.
+//! Continuously rereads this node's rows and repairs silent corruption
+//! ([`repair`](crate::model::repair)).
+//!
+//! RocksDB detects corrupt blocks, but not incorrect rows written by a fault. After its scrub, each
+//! partition is [compared](super::compare) with its other replicas.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -35,7 +37,8 @@ pub(super) enum ScrubError {
 }
 
 impl ScrubError {
-    /// What is on the disk cannot be read: it is not what was written, or the disk gives an error in its place.
+    /// Returns whether stored data is unreadable, either because it is corrupt or because the disk
+    /// returns an error.
     fn is_damage(&self) -> bool {
         matches!(
             self,
@@ -47,12 +50,14 @@ impl ScrubError {
     }
 }
 
-/// How often is looked whether something differs from other copies.
+/// Interval between checks for partitions that differ from other replicas.
 const LOOK: Duration = Duration::from_secs(1);
-/// How often a round repairs a partition. The second time is for rows that clients have written meanwhile, which leaves their sum wrong.
+/// Maximum repair attempts per partition and round. Another attempt is needed when clients
+/// overwrite a corrupt row concurrently, which leaves the digest sum wrong.
 const REPAIRS_MAX: usize = 3;
 
-/// When a partition that differs was compared last. Twice as long until the next time: a person may have to decide, and all rows are read.
+/// Backoff state for comparing a diverged partition again. The delay doubles each time, because a
+/// comparison reads all rows and the divergence may need an operator's decision.
 #[derive(Default)]
 struct Comparison {
     at: Tick,
@@ -65,13 +70,13 @@ impl Comparison {
     }
 }
 
-/// Looks after the partitions of a node.
+/// Scrubs and repairs the partitions of a node.
 pub(crate) struct Scrubber {
     pub(super) context: Arc<NodeContext>,
     partitions: Arc<[PartitionHandle]>,
-    /// None in a region of one node.
+    /// `None` in a single-node region.
     pub(super) groups: Option<Arc<MultiRaft>>,
-    /// In which all of them are read once.
+    /// Target duration of one round over all partitions.
     interval: Duration,
 }
 
@@ -90,7 +95,7 @@ impl Scrubber {
         }
     }
 
-    /// Looks until it is aborted.
+    /// Runs scrub rounds until aborted.
     pub(crate) async fn run(self) {
         let pause = self.interval / u32::from(self.context.identity.partitions.get());
         let mut comparisons = BTreeMap::new();
@@ -103,7 +108,8 @@ impl Scrubber {
         }
     }
 
-    /// Its own rows first: what is damaged must not vote.
+    /// Verifies a partition's local rows and then compares it with other replicas. This order keeps
+    /// corrupt rows from voting.
     async fn scrub(&self, partition: PartitionId) {
         let looked = async {
             self.look(partition).await?;
@@ -124,8 +130,8 @@ impl Scrubber {
         progress.doubted.insert(partition);
     }
 
-    /// Pauses until the next partition is due, or somebody does not want to wait. What differs from other copies is scrubbed again
-    /// meanwhile.
+    /// Waits until the next partition is due or an operator requests a scrub. While waiting,
+    /// rescrubs partitions that differ from other replicas.
     async fn rest(&self, pause: Duration, comparisons: &mut BTreeMap<PartitionId, Comparison>) {
         let context = &self.context;
         let due = context.clock.tick().plus(pause);
@@ -141,7 +147,8 @@ impl Scrubber {
             differing.extend(&context.scrub().doubted);
             differing.extend(context.partitions.differing_from_leaders());
             let now = context.clock.tick();
-            // What differs again within a round has not been settled.
+            // Keep the backoff for a full round, because a divergence that recurs within it was not
+            // resolved.
             let is_recent = |last: &Comparison| now < last.at.plus(self.interval);
             comparisons.retain(|partition, last| differing.contains(partition) || is_recent(last));
             for partition in differing {
@@ -158,7 +165,8 @@ impl Scrubber {
         }
     }
 
-    /// Reads a partition, and repairs what is damaged. Only what is right when it is read once more counts as repaired.
+    /// Scans a partition and repairs corrupt rows. A repair counts only after another scan confirms
+    /// it.
     async fn look(&self, partition: PartitionId) -> Result<(), ScrubError> {
         let (context, region) = (&self.context, self.context.identity.region);
         let mut written: BTreeSet<LeafId> = BTreeSet::new();
@@ -194,19 +202,19 @@ impl Scrubber {
         Ok(())
     }
 
-    /// Reads all rows; none where this node does not have them now.
+    /// Scans all rows of a partition. Returns `None` if this node does not currently hold it.
     async fn read(&self, partition: PartitionId) -> Result<Option<Scrub>, ScrubError> {
         let context = &self.context;
         let held = context.groups.holding_since(partition);
         if held.is_none() {
-            // Its copy may be another node's now.
+            // The replica may have moved to another node.
             context.scrub().note_damaged(partition, 0);
             return Ok(None);
         }
         let store = Arc::clone(&context.store);
         let open = move || Scrub::open(store.as_ref(), partition);
         let mut scrub = context.blocking.run(open).await??;
-        // Rows that are on their way into their place do not agree yet.
+        // The rows of a replica that is being installed do not match its digest yet.
         if context.groups.holding_since(partition) != held {
             return Ok(None);
         }
@@ -221,12 +229,14 @@ impl Scrubber {
             if !has_more? {
                 return Ok(Some(scrub));
             }
-            // As long as it has read: clients get at least half of the disk and of a core.
+            // Sleep for as long as the read took, leaving at least half of the disk and of one core
+            // to clients.
             tokio::time::sleep(context.clock.tick().after(begun)).await;
         }
     }
 
-    /// Gets the right rows from the nodes of this region, or else from other regions. Adds the leaves for which something was written.
+    /// Repairs corrupt leaves with rows from this region's nodes, falling back to other regions.
+    /// Adds the rewritten leaves to `written`.
     async fn repair(
         &self,
         partition: PartitionId,
@@ -264,7 +274,8 @@ impl Scrubber {
                     continue;
                 }
             };
-            // Where rows are equal, they are the right ones only if nothing of what was here is still on its way there.
+            // Matching rows prove the local rows correct only if the peer has applied all local
+            // changes.
             let has_all = vector.covers_all(&scrub.vector);
             let repair_of = |damage: &Damage| {
                 let are_right = has_all && (is_decided || !counters.contains_key(&damage.leaf));
@@ -287,7 +298,7 @@ impl Scrubber {
         Ok(scrub)
     }
 
-    /// Returns the leaves for which that was written.
+    /// Writes the repairs and returns the affected leaves, or an empty list on failure.
     async fn replace(
         &self,
         partition: PartitionId,
@@ -305,7 +316,7 @@ impl Scrubber {
         leaves
     }
 
-    /// Has the partition do something to its rows, which is durable then.
+    /// Sends a maintenance operation to a partition and waits until it is durable.
     pub(super) async fn carry_out(
         &self,
         partition: PartitionId,
@@ -317,7 +328,8 @@ impl Scrubber {
         if !handle.send(PartitionMessage::Maintain(maintenance, Some(done))) {
             return Err(failed());
         }
-        // It may wait for a majority of its group, and other partitions for this one.
+        // The partition may be waiting for a quorum, which must not stall the scrub of other
+        // partitions.
         let repaired = timeout(Duration::from_millis(limits::FILLING_TIMEOUT_MS), repaired).await;
         repaired
             .map_err(|_| "the operation timed out".to_owned())?

@@ -1,4 +1,5 @@
-//! Looks at regular times, so that changes happen when nobody asks, and lag is measured for histograms.
+//! Evaluates health periodically, so that state transitions happen even without probes, and samples
+//! replication lag for histograms.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -9,20 +10,21 @@ use crate::context::NodeContext;
 use crate::model::ids::RegionId;
 use crate::ports::clock::Clock as _;
 
-/// How often is looked: a quarter of the shortest patience that makes sense.
+/// Minimum interval between health checks: a quarter of the shortest sensible timeout.
 const INTERVAL_MIN: Duration = Duration::from_millis(250);
-/// With seldom heartbeats there is less to see.
+/// Maximum interval between health checks, used when heartbeats are infrequent.
 const INTERVAL_MAX: Duration = Duration::from_secs(1);
-/// How often lag is put into histograms: so that their counts are seconds.
+/// Interval between lag samples, chosen so that histogram counts equal seconds.
 const LAG_INTERVAL_MS: u64 = 1000;
 
-/// Is told the lag behind each peer once a second; for metrics. It must not block.
+/// Receives the replication lag behind each peer once per second, for metrics. Implementations must
+/// not block.
 pub trait LagObserver: Send + Sync + 'static {
-    /// This region's view of a peer was so far behind.
+    /// Records that this region lags `lag_ms` behind `peer`.
     fn lag_observed(&self, peer: RegionId, lag_ms: u64);
 }
 
-/// Looks away.
+/// A lag observer that discards all samples.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct IgnoreLag;
 
@@ -30,18 +32,17 @@ impl LagObserver for IgnoreLag {
     fn lag_observed(&self, _: RegionId, _: u64) {}
 }
 
-/// Looks until it is aborted.
+/// Runs health checks and lag sampling until aborted.
 pub async fn watch(context: Arc<NodeContext>, observer: Arc<dyn LagObserver>) {
     let heartbeat = context.replication.heartbeat_interval;
     let mut looks = interval(heartbeat.clamp(INTERVAL_MIN, INTERVAL_MAX));
-    // Looks that were missed would all see the same.
+    // A burst of missed ticks would only observe the same state repeatedly.
     looks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let mut observed_at = context.clock.tick();
     loop {
         looks.tick().await;
         let report = context.health.look(&context);
         let now = context.clock.tick();
-        // `>=`: a second is enough.
         if now.millis_since(observed_at) >= LAG_INTERVAL_MS {
             observed_at = now;
             for (peer, lag_ms) in report.lags {

@@ -1,4 +1,4 @@
-//! Who may do what: roles and what they allow, the keys of clients, and on whose behalf a request is made.
+//! The authorization model: roles, grants, access keys and principals.
 
 mod key;
 
@@ -11,22 +11,22 @@ use crate::model::policy::Policy;
 
 pub use key::{AccessKey, AccessKeyId, KeySecret, LimitKept, SealedSecret};
 
-/// What somebody may do: also all that the roles before may.
+/// A privilege level. Each role includes the permissions of the roles before it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum Role {
     /// Read data.
     Reader,
     /// Write data.
     Writer,
-    /// Configure namespaces, operate the cluster, make keys.
+    /// Configure namespaces, operate the cluster and create access keys.
     Admin,
 }
 
 impl Role {
-    /// All, the weakest first.
+    /// All roles, from least to most privileged.
     pub const ALL: [Self; 3] = [Self::Reader, Self::Writer, Self::Admin];
 
-    /// As people write it.
+    /// Returns the role's user-facing name.
     #[must_use]
     pub fn name(self) -> &'static str {
         match self {
@@ -36,40 +36,43 @@ impl Role {
         }
     }
 
-    /// The role of a name.
+    /// Parses a role name.
     #[must_use]
     pub fn parse(name: &str) -> Option<Self> {
         Self::ALL.into_iter().find(|role| role.name() == name)
     }
 }
 
-/// What a request is about, and so whose business it is.
+/// The target of a request, for authorization.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Resource<'a> {
-    /// Nodes, links, disks: all tenants share them, so none may see or change them.
+    /// Nodes, links and disks. These are shared, so no tenant may view or change them.
     Cluster,
-    /// Lists of namespaces, keys, conflicts: whoever asks gets those of his tenant; the cluster's own keys get all.
+    /// Listings of namespaces, keys and conflicts. Tenant keys see only their tenant's entries,
+    /// while cluster keys see all.
     Tenant,
-    /// A namespace, and the data in it.
+    /// A namespace and its data.
     Namespace(&'a Namespace),
 }
 
-/// What somebody may do, and where.
+/// A role and the scope in which it applies.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Grant {
-    /// What.
     pub role: Role,
-    /// Only with what is this tenant's; none is for the cluster itself, with all tenants.
+    /// Restricts the grant to one tenant. `None` covers the cluster and all tenants.
     pub tenant: Option<Tenant>,
-    /// Only with the data of these namespaces; none is for all.
+    /// Restricts the grant to the data in these namespaces. `None` covers all namespaces.
     pub namespaces: Option<BTreeSet<Namespace>>,
-    /// Only what each of them allows. There are several where regions have changed them at the same time. [`Self::allows`] does not look at them:
-    /// see [`Asker`](crate::model::policy::Asker).
+    /// Policies that must all allow an action. There are several after concurrent updates in
+    /// different regions.
+    ///
+    /// [`Self::allows`] ignores policies. They are evaluated by
+    /// [`Asker`](crate::model::policy::Asker).
     pub policies: Vec<Policy>,
 }
 
 impl Grant {
-    /// A role without limits.
+    /// Creates an unrestricted grant for a role.
     #[must_use]
     pub fn of(role: Role) -> Self {
         Self {
@@ -80,27 +83,29 @@ impl Grant {
         }
     }
 
-    /// Whether it is enough for what needs a role.
+    /// Returns whether the grant provides at least the role `needed` on `resource`.
     #[must_use]
     pub fn allows(&self, needed: Role, resource: Resource<'_>) -> bool {
         let is_theirs = match resource {
             Resource::Cluster => self.tenant.is_none(),
             Resource::Tenant => true,
-            // How much a tenant may take, the cluster says.
+            // Only cluster admins may set a tenant's limits.
             Resource::Namespace(namespace) if namespace.is_whole_tenant() && needed == Role::Admin => {
                 self.tenant.is_none()
             }
             Resource::Namespace(namespace) => self.name_of(namespace).is_some(),
         };
-        // Who is limited to some namespaces is no admin, not even of these.
+        // A grant restricted to specific namespaces never confers admin rights, even on those
+        // namespaces.
         let has_place = needed < Role::Admin || self.namespaces.is_none();
         self.role >= needed && has_place && is_theirs
     }
 
-    /// The namespace that its holder means by a name, in whatever protocol. No tenant can name what is another's.
+    /// Resolves a namespace name relative to the grant's tenant, for any protocol. A tenant cannot
+    /// address another tenant's namespaces.
     ///
     /// # Errors
-    /// [`NameError`].
+    /// Returns [`NameError`] if the name is invalid.
     pub fn namespace(&self, name: &str) -> Result<Namespace, NameError> {
         match self.tenant {
             Some(_) => Namespace::of(self.tenant, name),
@@ -108,10 +113,11 @@ impl Grant {
         }
     }
 
-    /// The same of what has settings: also all that a tenant has together, which is `acme/`, and `/` to the tenant itself.
+    /// Resolves the name of a namespace or of a tenant's settings. Cluster keys address a tenant as
+    /// `acme/`, and a tenant addresses itself as `/`.
     ///
     /// # Errors
-    /// [`NameError`].
+    /// Returns [`NameError`] if the name is invalid.
     pub fn configurable(&self, name: &str) -> Result<Namespace, NameError> {
         match (self.tenant, name) {
             (Some(tenant), "/") => Ok(Namespace::all_of(tenant)),
@@ -120,7 +126,8 @@ impl Grant {
         }
     }
 
-    /// The other way round: what its holder calls a namespace. None if it is not for that one, and its holder must not hear of it.
+    /// Returns a namespace's name relative to the grant's tenant. Returns `None` if the namespace
+    /// is outside the grant and must not be revealed to its holder.
     #[must_use]
     pub fn name_of<'a>(&self, namespace: &'a Namespace) -> Option<&'a str> {
         let namespaces = self.namespaces.as_ref();
@@ -132,17 +139,17 @@ impl Grant {
         name.filter(|_| is_covered)
     }
 
-    /// Whether an admin who has it sees and changes keys with another one.
+    /// Returns whether an admin with this grant may view and change keys with the grant `other`.
     #[must_use]
     pub fn governs(&self, other: &Self) -> bool {
         self.tenant.is_none() || self.tenant == other.tenant
     }
 
-    /// What both allow.
+    /// Returns the intersection of two grants.
     fn and(self, other: &Self) -> Self {
         let tenant = self.tenant.or(other.tenant);
         let namespaces = match (self.namespaces, &other.namespaces) {
-            // Two tenants have nothing in common.
+            // Grants for different tenants are disjoint.
             _ if other.tenant.is_some_and(|other| Some(other) != tenant) => Some(BTreeSet::new()),
             (Some(own), Some(others)) => Some(own.intersection(others).cloned().collect()),
             (own, others) => own.or_else(|| others.clone()),
@@ -162,17 +169,17 @@ impl Grant {
     }
 }
 
-/// On whose behalf a request is made. Other nodes are told so.
+/// The identity on whose behalf a request runs. Included in forwarded requests.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub enum Principal {
-    /// The store itself.
+    /// An internal request of the store.
     #[default]
     Store,
-    /// Somebody who has shown no key.
+    /// A client without credentials.
     Stranger,
-    /// Somebody who has the cluster's `auth.key`.
+    /// A holder of the cluster's `auth.key`.
     Operator,
-    /// The holder of a key.
+    /// The holder of an access key.
     Key(AccessKeyId),
 }
 
@@ -213,14 +220,14 @@ mod tests {
             (limited_to_shop(Role::Writer), Role::Writer, shop, true),
             (limited_to_shop(Role::Writer), Role::Writer, bank, false),
             (limited_to_shop(Role::Writer), Role::Writer, of_acme, false),
-            // Namespaces are listed: which, is said elsewhere.
+            // Listing is allowed, and the results are filtered separately.
             (
                 limited_to_shop(Role::Reader),
                 Role::Reader,
                 Resource::Tenant,
                 true,
             ),
-            // Nobody makes such a key, and it would not be an admin.
+            // Such a key is never created, and would have no admin rights.
             (limited_to_shop(Role::Admin), Role::Admin, Resource::Tenant, false),
             (limited_to_shop(Role::Admin), Role::Admin, shop, false),
             (limited(Role::Reader, &[]), Role::Reader, shop, false),
@@ -258,7 +265,7 @@ mod tests {
         }
         let whole = acme.configurable("/").unwrap();
         assert_eq!(cluster.configurable("acme/").as_ref(), Ok(&whole));
-        // It has no records.
+        // The tenant-wide name cannot hold records.
         assert!(acme.namespace("/").is_err() && cluster.namespace("acme/").is_err());
     }
 }

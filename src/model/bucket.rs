@@ -1,4 +1,4 @@
-//! Buckets: namespaces of objects. How one is configured, and what is asked of its objects.
+//! Bucket settings and object queries. A bucket is a namespace of objects.
 
 use std::cmp::Ordering;
 use std::collections::BTreeMap;
@@ -10,42 +10,46 @@ use crate::model::ids::{Key, Namespace, SubKey};
 use crate::model::limits;
 use crate::model::object::upload_bucket;
 
-/// Whether a bucket keeps the versions that others have taken the place of.
+/// Controls whether a bucket retains noncurrent object versions.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Versioning {
-    /// It never has.
+    /// Versioning has never been enabled.
     #[default]
     Off,
     Enabled,
-    /// Not any more; those that it has stay.
+    /// New versions no longer accumulate, but existing versions are retained.
     Suspended,
 }
 
-/// The name of the document that says who may use a bucket: see [`Policy::of_bucket`](crate::model::policy::Policy::of_bucket).
+/// Name of the document that holds the bucket policy. See
+/// [`Policy::of_bucket`](crate::model::policy::Policy::of_bucket).
 pub const POLICY: &str = "policy";
-/// The name of the document that says whom it lets in besides: see [`Acl`](crate::model::policy::Acl).
+/// Name of the document that holds the bucket's [`Acl`](crate::model::policy::Acl).
 pub const ACL: &str = "acl";
-/// The name of the document that says whether there are such lists, and whose objects are that others write, in S3's words. Without it each has his.
+/// Name of the document that holds the S3 Object Ownership setting, which controls whether ACLs
+/// apply and who owns uploaded objects. By default, the writer owns the object.
 pub const OWNERSHIP: &str = "ownership";
-/// See [`OWNERSHIP`]: there are no lists, and all objects are the bucket owner's.
+/// The [`OWNERSHIP`] value that disables ACLs and makes the bucket owner own every object.
 pub const BUCKET_OWNER_ENFORCED: &str = "BucketOwnerEnforced";
-/// The name of the document that keeps a bucket from being public. It has those of the next four that are on.
+/// Name of the document that lists the enabled Block Public Access settings, separated by spaces.
 pub const PUBLIC_ACCESS_BLOCK: &str = "public_access_block";
-/// Public lists are refused.
+/// Block Public Access setting that rejects public ACLs.
 pub const BLOCK_PUBLIC_ACLS: &str = "BlockPublicAcls";
-/// Public lists count for nothing.
+/// Block Public Access setting that ignores public ACLs.
 pub const IGNORE_PUBLIC_ACLS: &str = "IgnorePublicAcls";
-/// A public policy is refused.
+/// Block Public Access setting that rejects public bucket policies.
 pub const BLOCK_PUBLIC_POLICY: &str = "BlockPublicPolicy";
-/// A public policy lets in nobody but keys of the tenant whose bucket it is.
+/// Block Public Access setting that restricts a public policy to access keys of the tenant that
+/// owns the bucket.
 pub const RESTRICT_PUBLIC_BUCKETS: &str = "RestrictPublicBuckets";
-/// The name of the document that says when its objects end: see [`Rule`](crate::model::lifecycle::Rule).
+/// Name of the document that holds the bucket's lifecycle rules. See
+/// [`Rule`](crate::model::lifecycle::Rule).
 pub const LIFECYCLE: &str = "lifecycle";
 /// Name of the document that holds the bucket's tags.
 pub const TAGS: &str = "tags";
 
-/// How a bucket is configured. Persisted as JSON.
+/// The settings of a bucket. Persisted as JSON.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Bucket {
     /// Random number that distinguishes this bucket from earlier buckets with the same name.
@@ -55,7 +59,8 @@ pub struct Bucket {
     pub created: WallTime,
     pub versioning: Versioning,
     pub owner: String,
-    /// Policy, rules, tags and so on, by names that the protocol gives them; it alone reads them.
+    /// Configuration documents such as the policy, lifecycle rules and tags. The protocol layer
+    /// defines their names and formats.
     pub documents: BTreeMap<String, String>,
 }
 
@@ -89,7 +94,7 @@ impl Bucket {
         upload_bucket(upload).is_some_and(|id| id != self.id)
     }
 
-    /// Whether access control lists count.
+    /// Returns whether ACLs are enabled for the bucket.
     #[must_use]
     pub fn takes_acls(&self) -> bool {
         self.documents
@@ -97,7 +102,7 @@ impl Bucket {
             .is_none_or(|ownership| ownership != BUCKET_OWNER_ENFORCED)
     }
 
-    /// Whether its public access block has this one on.
+    /// Returns whether the named Block Public Access setting is enabled.
     #[must_use]
     pub fn has_block(&self, name: &str) -> bool {
         let block = self.documents.get(PUBLIC_ACCESS_BLOCK);
@@ -105,20 +110,20 @@ impl Bucket {
     }
 }
 
-/// What is to be different about a bucket.
+/// A request to create, update or delete a bucket.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum BucketChange {
     Create(Bucket),
-    /// What is not named stays.
+    /// Updates the specified settings and leaves the others unchanged.
     Change {
         versioning: Option<Versioning>,
-        /// None takes a document away.
+        /// Documents to set. `None` removes a document.
         documents: BTreeMap<String, Option<String>>,
     },
     Delete,
 }
 
-/// Why a bucket is not changed.
+/// The reason a bucket change was rejected.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum BucketRefusal {
     #[error("the bucket already exists")]
@@ -130,10 +135,11 @@ pub enum BucketRefusal {
 }
 
 impl BucketChange {
-    /// The bucket with the change made; none if there is none then.
+    /// Returns the bucket after this change, or `None` if the change deletes it.
     ///
     /// # Errors
-    /// [`BucketRefusal`].
+    /// Returns [`BucketRefusal`] when creating an existing bucket, changing a missing bucket, or
+    /// exceeding the document size limit.
     pub fn applied_to(&self, current: Option<&Bucket>) -> Result<Option<Bucket>, BucketRefusal> {
         let bucket = match (self, current) {
             (Self::Create(_), Some(_)) => return Err(BucketRefusal::Exists),
@@ -161,7 +167,7 @@ impl BucketChange {
         };
         let documents = bucket.documents.iter();
         let bytes: usize = documents.map(|(name, text)| name.len() + text.len()).sum();
-        // `>`: what is exactly as large still fits.
+        // `>`: the limit is inclusive.
         if bytes > limits::BUCKET_DOCUMENTS_BYTES_MAX {
             return Err(BucketRefusal::TooLarge(bytes));
         }
@@ -169,25 +175,26 @@ impl BucketChange {
     }
 }
 
-/// What is asked of the objects of a bucket.
+/// A query on the objects of a bucket.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ObjectQuery {
-    /// A version of an object, with the tags that it has now: that of this id, or the current one.
+    /// Reads an object version with its current tags. Reads the current version if `id` is `None`.
     Version {
         bucket: Namespace,
         key: Key,
         id: Option<SubKey>,
     },
-    /// An upload, and a page of its parts.
+    /// Reads a multipart upload and one page of its parts.
     Upload {
         bucket: Namespace,
         key: Key,
         id: String,
-        /// Only parts with greater numbers.
+        /// Exclusive lower bound on part numbers.
         after: u32,
-        /// At most so many parts.
+        /// Maximum number of parts to return.
         limit: usize,
-        /// The part that comes with its bytes where these are in its row; 0 for none. All of them are too many for a page.
+        /// Number of the part whose inline data is included, or 0 for no part. The inline data of
+        /// all parts would not fit in a page.
         whole: u32,
     },
     Listing(ObjectListing),
@@ -202,7 +209,7 @@ impl ObjectQuery {
         }
     }
 
-    /// The only key that it is about; none of a listing.
+    /// Returns the key that the query reads, or `None` for a listing.
     #[must_use]
     pub fn key(&self) -> Option<&Key> {
         match self {
@@ -211,7 +218,7 @@ impl ObjectQuery {
         }
     }
 
-    /// Whether it asks for no more than a surface lets clients ask for.
+    /// Returns whether the query is within the limits that the client APIs enforce.
     #[must_use]
     pub fn is_bounded(&self) -> bool {
         let is_page = |limit: usize| (1..=limits::OBJECT_LISTING_MAX).contains(&limit);
@@ -231,35 +238,36 @@ impl ObjectQuery {
     }
 }
 
-/// What a listing shows.
+/// The kind of item that a listing returns.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Listed {
-    /// The current version of each object that is there.
+    /// The current version of each existing object.
     Objects,
-    /// All versions, delete markers among them.
+    /// All versions, including delete markers.
     Versions,
-    /// Uploads that were begun and are not finished.
+    /// Multipart uploads in progress.
     Uploads,
 }
 
-/// Which part of a bucket is listed.
+/// Parameters of a bucket listing.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ObjectListing {
     pub bucket: Namespace,
     pub what: Listed,
-    /// Only keys that begin with this.
+    /// Restricts the listing to keys with this prefix.
     pub prefix: String,
-    /// Keys that have this behind the prefix are listed as one entry: what they have in common, up to the end of the first one. Empty for
-    /// none.
+    /// Keys that contain this delimiter after the prefix are grouped into a common prefix, which
+    /// ends with its first occurrence. An empty string disables grouping.
     pub delimiter: String,
-    /// Only what comes after this: also after all keys with a common prefix, if it is one of this listing.
+    /// Exclusive start position. If it is a common prefix of this listing, all keys under that
+    /// prefix are skipped too.
     pub after: Option<ObjectPlace>,
-    /// At most so many entries.
+    /// Maximum number of entries to return.
     pub limit: usize,
 }
 
 impl ObjectListing {
-    /// What is listed in place of a key: what it has in common with others.
+    /// Returns the common prefix that replaces `key` in the listing, if any.
     #[must_use]
     pub fn common_prefix<'a>(&self, key: &'a str) -> Option<&'a str> {
         if self.delimiter.is_empty() {
@@ -271,17 +279,19 @@ impl ObjectListing {
     }
 }
 
-/// A place in a listing: behind a key or common prefix, or in the midst of a key.
+/// A position in a listing: after a key or common prefix, or between the versions or uploads of a
+/// key.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ObjectPlace {
     /// The key or common prefix.
     pub name: String,
-    /// The version or upload of the key; none is behind all of them. Opaque: of the `null` version it says where that stands.
+    /// Opaque ID of a version or upload of the key. `None` sorts after all IDs. For the `null`
+    /// version, the ID encodes its position.
     pub id: Option<String>,
 }
 
 impl ObjectPlace {
-    /// Behind all that has this name.
+    /// Returns the position after all entries with this name.
     #[must_use]
     pub fn behind(name: &str) -> Self {
         Self {

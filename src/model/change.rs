@@ -1,7 +1,8 @@
-//! Changes and commits: what the log holds and regions exchange.
+//! Changes and commits, which are stored in the log and replicated between regions.
 //!
-//! A change is a mergeable delta, never a command: every region and every replay applies the same thing. It carries
-//! the policy it was made under (design rule 8). The order of the variants is persisted: append only.
+//! A change is a mergeable delta rather than a command, so every region and every replay applies it
+//! identically. It carries the policy that was in effect when it was created (design rule 8).
+//! Variant order is persisted, so only append new variants.
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize, Serializer};
@@ -13,93 +14,91 @@ use crate::model::vector::{Dot, VersionVector};
 
 pub use crate::model::rows::Delta;
 
-/// About how many bytes a dot takes in a change.
+/// Approximate encoded size of a dot in a change.
 pub const DOT_BYTES: usize = 40;
 
-/// How concurrent versions of a register are resolved. Ordered by strength.
+/// Policy for resolving concurrent versions of a register, ordered from weakest to strongest.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub enum ConflictPolicy {
-    /// The highest stamp stays, the region's name breaks ties; the others go to the ledger.
+    /// Last writer wins: keeps the highest timestamp and breaks ties by region name. Losing
+    /// versions go to the conflict log.
     Lww,
-    /// A registered handler computes the visible value from all.
+    /// A registered handler computes the visible value from all concurrent versions.
     Custom,
-    /// All stay and are shown.
+    /// Keeps all concurrent versions and returns them as siblings.
     Siblings,
 }
 
-/// The visible part of a register's version.
+/// The client-visible part of a register version.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Content {
-    /// As the writer gave it.
+    /// Content type supplied by the writer.
     pub content_type: String,
-    /// The bytes.
     pub payload: Bytes,
-    /// From when on it is hidden on read; it stays stored until its region deletes it.
+    /// Time from which reads hide the content. It remains stored until its region deletes it.
     pub expires_at: Option<WallTime>,
 }
 
 impl Content {
-    /// Whether it is hidden at `now`.
     #[must_use]
     pub fn is_expired(&self, now: WallTime) -> bool {
         is_over(self.expires_at, now)
     }
 
-    /// Whether readers are shown the same, however long each lives.
+    /// Returns whether the payload and content type are equal, ignoring expiration.
     #[must_use]
     pub fn shows_same(&self, other: &Self) -> bool {
         self.payload == other.payload && self.content_type == other.content_type
     }
 
-    /// Whether nobody misses `other` where this is there instead: it shows the same, for as long at least.
+    /// Returns whether this content can replace `other` without loss: it has the same value and
+    /// expires no earlier.
     #[must_use]
     pub fn makes_up_for(&self, other: &Self) -> bool {
         self.shows_same(other) && outlives(self.expires_at, other.expires_at)
     }
 }
 
-/// Whether what expires at a moment, or never, has expired at `now`.
+/// Returns whether `expires_at` has been reached at `now`. `None` never expires.
 #[must_use]
 pub fn is_over(expires_at: Option<WallTime>, now: WallTime) -> bool {
-    // `<=`: with a life of n seconds it is gone when n seconds have passed.
+    // `<=`: a TTL of n seconds expires after exactly n seconds.
     expires_at.is_some_and(|at| at <= now)
 }
 
-/// Whether what expires at the one moment is there for as long as what expires at the other; none is for ever.
+/// Returns whether the expiration time `one` is no earlier than `other`. `None` never expires.
 #[must_use]
 pub fn outlives(one: Option<WallTime>, other: Option<WallTime>) -> bool {
-    // `>=`: equal lives are equal.
+    // `>=`: equal expiration times qualify.
     one.is_none_or(|one| other.is_some_and(|other| one >= other))
 }
 
-/// Which versions a register write takes the place of.
+/// The versions that a register write replaces.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Replaces {
-    /// All that its region had applied.
+    /// All versions that the writing region had applied.
     Seen,
-    /// Exactly these, if its region had applied them: the client showed which siblings it had read. Whatever else is
-    /// there is resolved as if it were concurrent.
+    /// Only the siblings that the client read, provided that the writing region had applied them.
+    /// Any other version is treated as concurrent.
     Exactly(Vec<Dot>),
 }
 
 /// One change to one record.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Change {
-    /// What is changed.
     pub record: RecordId,
-    /// How.
     pub delta: Delta,
 }
 
 impl Change {
-    /// Whether the delta is one of the record's type. Only a peer that breaks the protocol sends others; stored, they
-    /// would make rows that decode as something else.
+    /// Returns whether the delta matches the record's type. A mismatch is a protocol violation by a
+    /// peer, and storing it would create rows that decode as the wrong type.
     #[must_use]
     pub fn fits(&self) -> bool {
         self.record.record_type == self.delta.record_type()
     }
 
-    /// About how many bytes it takes in a commit.
+    /// Returns the approximate encoded size of the change within a commit.
     #[must_use]
     pub fn size_bytes(&self) -> usize {
         let name = self.record.namespace.as_str().len() + self.record.key.as_str().len();
@@ -107,43 +106,44 @@ impl Change {
     }
 }
 
-/// What one partition agrees on at once.
+/// A batch of changes that one partition commits atomically.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Commit {
-    /// The replica whose changes these are.
+    /// The replica that created the changes.
     pub origin: ReplicaId,
-    /// The seq of the first change; the others follow without gaps.
+    /// Sequence number of the first change. The remaining changes are numbered consecutively.
     pub first_seq: Seq,
-    /// The stamp of the first change; the n-th after it has this plus n.
+    /// Timestamp of the first change. The change at index n has this timestamp plus n.
     pub hlc: Hlc,
-    /// The origin's partition vector when the commit was prepared, without the origin's own entry, which is
-    /// `first_seq - 1`.
+    /// The origin's version vector for the partition when the commit was prepared. Omits the
+    /// origin's own entry, which is `first_seq - 1`.
     pub deps: VersionVector,
-    /// At least one.
+    /// The changes, in order. Never empty.
     pub changes: Vec<Change>,
 }
 
 impl Commit {
-    /// The seq of the last change.
+    /// Returns the sequence number of the last change.
     #[must_use]
     pub fn last_seq(&self) -> Seq {
         self.first_seq + self.changes.len() as u64 - 1
     }
 
-    /// The stamp of the last change.
+    /// Returns the timestamp of the last change.
     #[must_use]
     pub fn last_hlc(&self) -> Hlc {
         self.hlc.plus(self.changes.len() as u64 - 1)
     }
 
-    /// The latest moment that it names: its own stamp, or the beginning of an incarnation.
+    /// Returns the latest wall time in the commit: its last timestamp, or the start of an
+    /// incarnation that it references.
     #[must_use]
     pub fn latest_moment(&self) -> WallTime {
         let begun = self.origin.incarnation.begun().max(self.deps.latest_beginning());
         begun.max(self.last_hlc().wall())
     }
 
-    /// The `position`-th change with its name, stamp and what it had seen.
+    /// Returns the dot, timestamp and causal context of the change at `position`.
     #[must_use]
     pub fn stamped(&self, position: usize) -> Stamped<'_> {
         let offset = position as u64;
@@ -157,14 +157,15 @@ impl Commit {
         }
     }
 
-    /// About how many bytes it takes.
+    /// Returns the approximate encoded size of the commit.
     #[must_use]
     pub fn size_bytes(&self) -> usize {
         self.changes.iter().map(Change::size_bytes).sum::<usize>() + 32 * (self.deps.len() + 1)
     }
 }
 
-/// A commit with its bytes, which are the same in the log and between regions: what came goes into the log as it is.
+/// A commit together with its encoding. The log and replication share one format, so received bytes
+/// are appended to the log unchanged.
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
 #[serde(try_from = "Bytes")]
 pub struct EncodedCommit {
@@ -178,29 +179,29 @@ impl Serialize for EncodedCommit {
     }
 }
 
-/// Name, stamp and causal context of one change.
+/// The dot, timestamp and causal context of one change.
 #[derive(Debug, Clone, Copy)]
 pub struct Stamped<'a> {
-    /// Its name.
+    /// Unique ID of the change.
     pub dot: Dot,
-    /// Its stamp.
     pub hlc: Hlc,
-    /// What its commit had seen of other replicas.
+    /// The changes from other replicas that causally precede the commit.
     pub deps: &'a VersionVector,
 }
 
 impl Stamped<'_> {
-    /// Whether this change was made with knowledge of `other`; if not, the two are concurrent (design rule 3).
+    /// Returns whether `other` causally precedes this change. Otherwise the two are treated as
+    /// concurrent (design rule 3).
     #[must_use]
     pub fn has_seen(&self, other: &Dot) -> bool {
         if other.replica == self.dot.replica {
-            // `<`: a replica has seen all of its own earlier changes, but a change has not seen itself.
+            // `<`: a change follows all earlier changes of its replica, but not itself.
             return other.seq < self.dot.seq;
         }
         self.deps.covers(other)
     }
 
-    /// The version that it gives to what it writes.
+    /// Returns the version assigned to the data that this change writes.
     #[must_use]
     pub fn version(&self) -> Version {
         Version {

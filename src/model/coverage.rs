@@ -1,9 +1,10 @@
-//! What one partition has of the other regions, in their time: through which stamp everything was applied, and how long
-//! ago that was so. Session tokens wait on the first, bounded staleness on the second.
+//! Tracks how current a partition is relative to each other region: the timestamp through which all
+//! changes are applied, and the local time as of which that holds. Session tokens wait on the
+//! former, and bounded-staleness reads on the latter.
 //!
-//! A region tells in each heartbeat what it has (a vector), a stamp that its later commits all exceed (the clock
-//! promise), and the last tick of ours that it had heard. None of this holds here before the vector is applied here too;
-//! until then it waits. No clock of another region is compared with ours.
+//! Each heartbeat carries the sender's version vector, its closed timestamp, and the last local
+//! tick that it received from this node. A report stays pending until its version vector has been
+//! applied locally. Remote clocks are never compared with the local clock.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -12,16 +13,21 @@ use crate::model::ids::RegionId;
 use crate::model::tick::Tick;
 use crate::model::vector::{Dot, VersionVector};
 
-/// What another region has said of a partition in one heartbeat, by a node that leads it there. Each stands for itself,
-/// whichever node it is of: a leader tells the vector after it has looked at what it promises, so the vector has all that does
-/// not follow the promise. That is as true of an older leader, whose successors give greater stamps (decision 0018).
+/// Progress of a partition as reported in one heartbeat by its leader in another region.
+///
+/// Each report is valid on its own, regardless of which node sent it. A leader reads the version
+/// vector after the closed timestamp, so the version vector covers every commit up to that
+/// timestamp. This also holds for a deposed leader, because its successors issue greater timestamps
+/// (decision 0018).
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Said {
-    /// What it had applied of its own changes.
+    /// The sending region's own changes that it had applied.
     pub vector: VersionVector,
-    /// Its later commits have greater stamps; none while one was on its way to the disk.
+    /// Closed timestamp: the region's later commits have greater timestamps. `None` if a commit was
+    /// being written to disk.
     pub through: Option<Hlc>,
-    /// It said so after this tick of ours; none before it has heard of us.
+    /// A local tick that precedes the report. `None` until the sender has received a tick from this
+    /// node.
     pub after: Option<Tick>,
 }
 
@@ -34,7 +40,8 @@ impl Said {
     }
 }
 
-/// The first that waits, so that a busy partition gets anywhere, and the last.
+/// Maximum number of pending reports per peer. The newest is kept, and so is the oldest, so that a
+/// busy partition still makes progress.
 const WAITING_MAX: usize = 2;
 
 #[derive(Debug, Clone, Default)]
@@ -63,18 +70,18 @@ impl Peer {
     }
 }
 
-/// What a partition has of all other regions.
+/// A partition's replication progress relative to every other region.
 #[derive(Debug, Clone, Default)]
 pub struct Coverage(BTreeMap<RegionId, Peer>);
 
 impl Coverage {
-    /// A region has said something; `applied` is what this partition has.
+    /// Records a report from `region`. `applied` is the partition's local version vector.
     pub fn hear(&mut self, region: RegionId, said: Said, applied: &VersionVector) {
         let peer = self.0.entry(region).or_default();
         peer.advance(applied);
         peer.waiting.retain(|earlier| !said.abandons(earlier));
-        // What holds already need not wait behind what does not yet: of several nodes one may be behind another, and then
-        // its word, which is true all the same, must not take the other one's place.
+        // Apply a covered report immediately instead of queuing it. A lagging node's report is
+        // valid, but must not evict a more advanced report from the queue.
         if applied.covers_all(&said.vector) {
             peer.take_over(&said);
             return;
@@ -85,21 +92,22 @@ impl Coverage {
         peer.waiting.push_back(said);
     }
 
-    /// The partition has applied more.
+    /// Applies the pending reports that `applied` now covers.
     pub fn advance(&mut self, applied: &VersionVector) {
         for peer in self.0.values_mut() {
             peer.advance(applied);
         }
     }
 
-    /// Everything of a region with a stamp up to this one was applied, as far as it has promised.
+    /// Returns the highest closed timestamp of `region` through which all its changes have been
+    /// applied.
     #[must_use]
     pub fn through(&self, region: RegionId) -> Hlc {
         self.0.get(&region).map(|peer| peer.through).unwrap_or_default()
     }
 
-    /// Everything that a region had acknowledged to its clients at this tick of ours was applied here; none if it was
-    /// not heard of since the start.
+    /// Returns a local tick such that every write that `region` had acknowledged by then has been
+    /// applied. Returns `None` if no such report has been applied since startup.
     #[must_use]
     pub fn as_of(&self, region: RegionId) -> Option<Tick> {
         self.0.get(&region).and_then(|peer| peer.after)
@@ -156,7 +164,7 @@ mod tests {
         let mut coverage = Coverage::default();
         coverage.hear(us(), said(5, 100, 1000), &vector(4));
         coverage.hear(us(), said(9, 200, 2000), &vector(4));
-        // An old leader that has not noticed speaks in between.
+        // A deposed leader sends a stale report in between.
         coverage.hear(us(), said(3, 50, 2100), &vector(4));
         assert_eq!(coverage.through(us()), Hlc(50));
         coverage.advance(&vector(9));

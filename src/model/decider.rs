@@ -1,24 +1,26 @@
-//! Which region makes a change of a namespace's configuration, so that no two of them make one at a time: every region
-//! says the same of the same configuration. Knows nothing of what regions can be reached.
+//! Selects the region that may change a namespace's configuration, to prevent concurrent changes.
+//! Every region computes the same result from the same configuration, regardless of which regions
+//! are reachable.
 
 use std::fmt;
 
 use crate::model::ids::RegionId;
 
-/// Who makes a change of a namespace's configuration, if it is not forced.
+/// The region responsible for a namespace configuration change that is not forced.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Decider {
-    /// Whichever region is asked: no home is involved.
+    /// Any region that receives the request, because no home region is involved.
     Anyone,
-    /// The namespace's home.
+    /// The namespace's current home region.
     Home(RegionId),
-    /// The namespace has no home and gets one: the first of all regions by name does that. The choice of the first is
-    /// as good as any other that all regions make alike without asking each other.
+    /// The first region by name, which assigns a home region to a namespace that has none. The
+    /// choice is arbitrary, but all regions reach it without coordination.
     Arbiter(RegionId),
 }
 
 impl Decider {
-    /// Who makes a change from one home to another, or to and from none. `regions` are all of the cluster.
+    /// Returns the decider for changing the home region from `current` to `wanted`. `regions` must
+    /// list every region in the cluster.
     #[must_use]
     pub fn of(
         current: Option<RegionId>,
@@ -34,7 +36,7 @@ impl Decider {
         }
     }
 
-    /// The region; none for any.
+    /// Returns the responsible region, or `None` if any region may make the change.
     #[must_use]
     pub fn region(&self) -> Option<RegionId> {
         match self {
@@ -44,7 +46,7 @@ impl Decider {
     }
 }
 
-/// What it is, for people.
+/// Describes the decider's role for error messages.
 impl fmt::Display for Decider {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
@@ -58,7 +60,7 @@ impl fmt::Display for Decider {
     }
 }
 
-/// What to do when the region that decides is lost, for errors.
+/// Advice included in errors when the deciding region is unavailable.
 pub const WAY_OUT: &str = "try again, or use \"force\": true if the region is permanently lost";
 
 #[cfg(test)]
@@ -77,7 +79,7 @@ mod tests {
         for wanted in [None, Some("us-east"), Some("za")] {
             assert_eq!(decider(Some("us-east"), wanted), Decider::Home(region("us-east")));
         }
-        // A name that begins like another one comes before it.
+        // A name sorts before any longer name that starts with it.
         assert_eq!(decider(None, Some("za")), Decider::Arbiter(region("eu")));
         assert_eq!(decider(None, None), Decider::Anyone);
         assert_eq!(decider(None, None).region(), None);

@@ -1,9 +1,12 @@
-//! The digest of a partition: proof of convergence, kept up to date with each applied row in constant time.
+//! Partition digests for verifying convergence. A digest is updated in constant time for each
+//! applied row.
 //!
-//! Additive (Bellare and Micciancio, 1997): each leaf is the sum mod 2^128 of a keyed hash of every row (key and
-//! bytes) that falls into it, so a row is exchanged by subtracting the old hash and adding the new one, and the order
-//! does not matter. Invariant 5: the digest equals that of a full scan. It detects faults, not forgers: a peer who can
-//! choose row bytes is inside the cluster's certificates anyway.
+//! The digest is additive (Bellare and Micciancio, 1997). Each leaf is the sum, modulo 2^128, of a
+//! keyed hash of the key and value of every row in that leaf. An update subtracts the old hash and
+//! adds the new one, so order does not matter.
+//!
+//! Invariant 5: the digest equals the digest of a full scan. It detects faults, not attacks. A peer
+//! that can choose row contents already holds a cluster certificate.
 
 use std::cell::RefCell;
 use std::fmt;
@@ -17,12 +20,13 @@ use crate::model::mutation::{self, Mutation};
 const ROW_CONTEXT: &str = "atoll 2026 digest of a row v1";
 const LEAF_CONTEXT: &str = "atoll 2026 digest leaf of a row key v1";
 
-/// Leaves of one partition.
+/// Number of digest leaves per partition.
 pub const LEAF_COUNT: usize = 1 << DIGEST_LEAF_BITS;
-/// Leaves that regions compare by one sum first: 64 sums and then 16 leaves find an odd row among 1024 leaves.
+/// Number of leaves combined into one sum for the first comparison round. Comparing 64 sums and
+/// then 16 leaves locates a divergent row among 1024 leaves.
 const LEAVES_PER_SUM: usize = 16;
 
-/// Which leaf of a partition's digest a row falls into.
+/// Index of a leaf in a partition's digest.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct LeafId(pub u16);
 
@@ -31,7 +35,7 @@ pub struct LeafId(pub u16);
 pub struct DigestSum(pub u128);
 
 impl DigestSum {
-    /// Half as long: enough to tell by chance that two sums differ.
+    /// Folds the sum to 64 bits, which is enough to detect accidental differences.
     #[must_use]
     pub fn short(self) -> u64 {
         let halves = self.0.to_le_bytes();
@@ -56,7 +60,7 @@ impl fmt::Debug for DigestSum {
 type SharedHasher = LocalKey<RefCell<blake3::Hasher>>;
 
 thread_local! {
-    /// Making or copying a hasher costs more than hashing a key.
+    /// Reused because creating or cloning a hasher costs more than hashing a key.
     static ROW: RefCell<blake3::Hasher> = RefCell::new(blake3::Hasher::new_derive_key(ROW_CONTEXT));
     static LEAF: RefCell<blake3::Hasher> = RefCell::new(blake3::Hasher::new_derive_key(LEAF_CONTEXT));
 }
@@ -71,19 +75,19 @@ fn hash(hasher: &'static SharedHasher, parts: &[&[u8]]) -> blake3::Hash {
     })
 }
 
-/// Hashes rows.
+/// Computes the hash and digest leaf of a row.
 #[derive(Debug, Clone, Default)]
 pub struct RowHasher(());
 
 impl RowHasher {
-    /// The leaf of a row key (the encoded one).
+    /// Returns the leaf for an encoded row key.
     #[must_use]
     pub fn leaf(&self, key: &[u8]) -> LeafId {
         let [low, high, ..] = *hash(&LEAF, &[key]).as_bytes();
         LeafId(u16::from_le_bytes([low, high]) & ((1 << DIGEST_LEAF_BITS) - 1))
     }
 
-    /// The hash of a row: of its encoded key and bytes.
+    /// Hashes a row's encoded key and value.
     #[must_use]
     pub fn row(&self, key: &[u8], bytes: &[u8]) -> DigestSum {
         let key_len = u32::try_from(key.len()).expect("row keys are under 4 KiB");
@@ -94,18 +98,18 @@ impl RowHasher {
     }
 }
 
-/// A row that is exchanged for another, in encoded form; none means that there is no row.
+/// An insert, update or deletion of one encoded row.
 #[derive(Debug, Clone, Copy)]
 pub struct RowExchange<'a> {
     /// The encoded row key.
     pub key: &'a [u8],
-    /// The bytes before.
+    /// The old value, or `None` if the row did not exist.
     pub before: Option<&'a [u8]>,
-    /// The bytes after.
+    /// The new value, or `None` if the row is deleted.
     pub after: Option<&'a [u8]>,
 }
 
-/// All leaves of one partition.
+/// The digest of one partition: its leaves and their total.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Digest {
     leaves: Vec<DigestSum>,
@@ -128,17 +132,17 @@ impl fmt::Debug for Digest {
 }
 
 impl Digest {
-    /// Sets a leaf, as read from disk.
+    /// Sets a leaf to a sum read from disk.
     ///
     /// # Panics
-    /// When there is no such leaf.
+    /// Panics if `leaf` is out of range.
     pub fn restore_leaf(&mut self, leaf: LeafId, sum: DigestSum) {
         let slot = &mut self.leaves[usize::from(leaf.0)];
         self.root = DigestSum(self.root.0.wrapping_sub(slot.0).wrapping_add(sum.0));
         *slot = sum;
     }
 
-    /// Exchanges one row and returns its leaf with the leaf's new sum.
+    /// Applies a row update, and returns the row's leaf and that leaf's new sum.
     pub fn exchange(&mut self, hasher: &RowHasher, row: &RowExchange<'_>) -> (LeafId, DigestSum) {
         let leaf = hasher.leaf(row.key);
         let before = row
@@ -158,7 +162,8 @@ impl Digest {
         self.leaves[usize::from(leaf.0)]
     }
 
-    /// Sums of neighbouring leaves, cut to 64 bits; none where no leaf under it is wanted.
+    /// Returns a 64-bit sum for each group of adjacent leaves, or `None` for a group in which no
+    /// leaf matches `is_wanted`.
     #[must_use]
     pub fn sums(&self, is_wanted: impl Fn(LeafId) -> bool) -> Vec<Option<u64>> {
         let leaves: Vec<(LeafId, &DigestSum)> = (0..).map(LeafId).zip(&self.leaves).collect();
@@ -172,7 +177,8 @@ impl Digest {
         leaves.chunks(LEAVES_PER_SUM).map(sum).collect()
     }
 
-    /// The leaves, cut to 64 bits, under those [`Self::sums`] of another digest that are others here.
+    /// Compares another digest's [`Self::sums`] with this digest, and returns the 64-bit sums of
+    /// all leaves in the groups that differ.
     #[must_use]
     pub fn leaves_beside(&self, sums: &[Option<u64>]) -> Vec<(LeafId, u64)> {
         let own = self.sums(|_| true);
@@ -188,7 +194,7 @@ impl Digest {
             .collect()
     }
 
-    /// Whether a leaf has this sum, cut to 64 bits.
+    /// Returns whether the leaf's 64-bit sum equals `sum`.
     #[must_use]
     pub fn has(&self, leaf: LeafId, sum: u64) -> bool {
         let own = self.leaves.get(usize::from(leaf.0));
@@ -210,7 +216,7 @@ impl Digest {
     }
 }
 
-/// One root for all partitions of a node, over their roots in order.
+/// Hashes the roots of a node's partitions, in order, into a single root.
 #[must_use]
 pub fn combined_root(partition_roots: &[DigestSum]) -> [u8; 32] {
     let mut hasher = blake3::Hasher::new_derive_key("atoll 2026 digest of all partitions v1");

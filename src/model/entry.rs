@@ -1,4 +1,5 @@
-//! What the nodes of a region agree on at once for one partition (decision 0018): whoever applies it to the same rows writes the same.
+//! The unit of consensus for one partition within a region (decision 0018). Applying an entry to
+//! the same rows always produces the same writes.
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
@@ -9,35 +10,38 @@ use crate::model::idempotency::{IdempotencyScope, Remembered};
 use crate::model::repair::RowRepair;
 use crate::model::replication::retention::Cut;
 
-/// An outcome, and the request under which it is remembered.
+/// The outcome of an idempotent request, with the scope under which it is stored.
 pub type DecidedOutcome = (IdempotencyScope, Remembered);
 
-/// An outcome that may have expired: when it was decided, and under what.
+/// The decision time and scope of a stored outcome that may have expired.
 pub type AgedOutcome = (WallTime, IdempotencyScope);
 
-/// An entry. Applying it looks at rows and entry alone: no clock, no configuration (design rule 8).
+/// A partition entry. Applying it depends only on the entry and the stored rows, never on a clock
+/// or configuration (design rule 8).
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Entry {
-    /// When it was prepared, by the clock of the node that did.
+    /// Time at which the entry was prepared, on the preparing node's clock.
     pub at: WallTime,
-    /// What is appended to the partition log, in order: commits of other regions, then those of this one.
+    /// Commits to append to the partition log, in order: remote commits first, then local commits.
     pub commits: Vec<EncodedCommit>,
-    /// What became of writes with idempotency keys, in the order in which they were decided.
+    /// Outcomes of writes with idempotency keys, in decision order.
     pub decided: Vec<DecidedOutcome>,
-    /// How far the log is cut.
+    /// The point up to which the log is truncated.
     pub cut: Option<Cut>,
-    /// Outcomes to forget, those of them that have expired at `at`.
+    /// Outcomes to purge if they have expired as of `at`.
     pub aged: Vec<AgedOutcome>,
-    /// Rows that most regions have differently, as these have them; such an entry does nothing else.
+    /// Repairs that replace divergent rows with the versions held by most regions. An entry with
+    /// repairs does nothing else.
     pub adopted: Vec<RowRepair>,
-    /// A step of taking over the rows of another region; such an entry does nothing else.
+    /// A step of a resync from another region. An entry with a resync step does nothing else.
     pub rows: Option<RowsStep>,
-    /// The digest of the leader's rows before it, cut to 64 bits: a node with another one has rows that nobody has agreed on.
+    /// 64-bit digest of the leader's rows before this entry. A node with a different digest has
+    /// diverged from the committed state.
     pub digest: u64,
 }
 
 impl Entry {
-    /// Whether it does nothing but append commits, as most do.
+    /// Returns whether the entry only appends commits, which is the common case.
     pub fn has_only_commits(&self) -> bool {
         let Self {
             decided,
@@ -53,21 +57,22 @@ impl Entry {
     }
 }
 
-/// How the rows of another region come into a partition (decision 0027): each node of the region does the same, so that all of
-/// them have the same afterwards. The order of the variants is persisted: append only.
+/// A step in resyncing a partition from another region's rows (decision 0027). Every replica
+/// executes the same steps and ends up with the same rows. Variant order is persisted, so only
+/// append new variants.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum RowsStep {
-    /// A piece of them is kept aside. The first one takes the place of whatever an earlier attempt has left.
+    /// Stages one chunk of rows. The first chunk replaces any data left by an earlier attempt.
     Stage {
-        /// Its place, from 0 on.
+        /// Zero-based index of the chunk.
         number: u32,
-        /// The piece: a chunk as the source has sent it.
+        /// The chunk as sent by the source region.
         chunk: Bytes,
     },
-    /// All pieces are there: they are joined with the rows of the partition.
+    /// Merges the staged rows into the partition once all chunks are staged.
     Join,
-    /// No other region has any rows: the partition begins with none.
+    /// Starts the partition empty, because no other region has any rows.
     BeginEmpty,
-    /// What was kept aside is not needed any more.
+    /// Discards the staged chunks.
     Forget,
 }

@@ -1,9 +1,11 @@
-//! Hybrid logical clock (Kulkarni et al., 2014), on `uhlc`: stamps that follow physical time and never contradict
-//! causality.
+//! Hybrid logical clock (Kulkarni et al., 2014), built on `uhlc`. Its timestamps track physical
+//! time and respect causality.
 //!
-//! Invariant 9: stamps that one clock gives out only grow, whatever physical time does. Nothing restamps a stored
-//! version (design rule 7). `uhlc` reads its clock through a plain function; here that function returns the `now` that
-//! was passed in, so that the model stays a function of its arguments.
+//! Invariant 9: the timestamps issued by one clock strictly increase, regardless of physical time.
+//! A stored version never receives a new timestamp (design rule 7).
+//!
+//! `uhlc` reads physical time through a function pointer. Here that function returns the caller's
+//! `now`, which keeps the model deterministic.
 
 use std::cell::Cell;
 use std::fmt;
@@ -20,13 +22,13 @@ use crate::model::limits;
 pub struct WallTime(u64);
 
 impl WallTime {
-    /// From microseconds since the Unix epoch.
+    /// Creates a time from microseconds since the Unix epoch.
     #[must_use]
     pub const fn from_micros(micros: u64) -> Self {
         Self(micros)
     }
 
-    /// From milliseconds since the Unix epoch.
+    /// Creates a time from milliseconds since the Unix epoch.
     #[must_use]
     pub const fn from_millis(millis: u64) -> Self {
         Self(millis.saturating_mul(1000))
@@ -44,13 +46,13 @@ impl WallTime {
         self.0 / 1000
     }
 
-    /// Milliseconds from `earlier` to this, 0 if it is not earlier.
+    /// Returns the milliseconds elapsed since `earlier`, saturating at 0.
     #[must_use]
     pub fn millis_since(self, earlier: Self) -> u64 {
         self.0.saturating_sub(earlier.0) / 1000
     }
 
-    /// This time and `duration` more.
+    /// Adds `duration`, saturating on overflow.
     #[must_use]
     pub fn plus(self, duration: Duration) -> Self {
         Self(
@@ -60,16 +62,16 @@ impl WallTime {
     }
 }
 
-/// A stamp: NTP64, seconds since the Unix epoch in the upper and their fraction in the lower 32 bits, whose lowest
-/// bits count stamps of one instant.
+/// An HLC timestamp in NTP64 format. The upper 32 bits are seconds since the Unix epoch, and the
+/// lower 32 bits are the fraction. The lowest bits serve as the logical counter.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Serialize, Deserialize)]
 pub struct Hlc(pub u64);
 
 impl Hlc {
-    /// Before every stamp.
+    /// A value that precedes every issued timestamp.
     pub const ZERO: Self = Self(0);
 
-    /// The stamp of a physical time (its counter is 0 or arbitrary low bits).
+    /// Converts a physical time to a timestamp. The counter bits are unspecified.
     #[must_use]
     pub fn from_wall(time: WallTime) -> Self {
         let seconds = time.0 / 1_000_000;
@@ -89,13 +91,13 @@ impl Hlc {
         )
     }
 
-    /// The stamp `count` after this one.
+    /// Adds `count` logical steps, saturating on overflow.
     #[must_use]
     pub fn plus(self, count: u64) -> Self {
         Self(self.0.saturating_add(count))
     }
 
-    /// The stamp right before this one.
+    /// Returns the immediately preceding timestamp, saturating at zero.
     #[must_use]
     pub fn before(self) -> Self {
         Self(self.0.saturating_sub(1))
@@ -114,8 +116,8 @@ impl fmt::Display for Hlc {
     }
 }
 
-/// A remote stamp, or the beginning of an incarnation, lies so far in the future that no clock is merely wrong by it. Nothing of what it
-/// came with may be persisted.
+/// A remote timestamp or incarnation start time is too far in the future to be ordinary clock skew.
+/// The data that carried it must not be persisted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error(
     "a timestamp or incarnation is {ahead_days} days ahead of this node's clock; the limit is {} \
@@ -124,27 +126,27 @@ impl fmt::Display for Hlc {
     limits::STAMP_AHEAD_DAYS_MAX
 )]
 pub struct DriftError {
-    /// How far ahead.
+    /// Number of whole days ahead of the local clock.
     pub ahead_days: u64,
 }
 
-/// Whether a remote stamp may be taken in now. One of a clock that is merely wrong may: stamps give an order to what was
-/// written at the same time, and nothing else (0028).
+/// Checks whether a remote timestamp can be accepted at `now`. Ordinary clock skew is tolerated,
+/// because timestamps only order concurrent writes (decision 0028).
 ///
 /// # Errors
-/// [`DriftError`] when it is further ahead than [`limits::STAMP_AHEAD_DAYS_MAX`].
+/// Returns [`DriftError`] if the timestamp is at least [`limits::STAMP_AHEAD_DAYS_MAX`] days ahead.
 pub fn check_stamp(now: WallTime, remote: Hlc) -> Result<(), DriftError> {
     check_time(now, remote.wall())
 }
 
-/// The same of any moment that another node names, such as the beginning of an incarnation.
+/// Checks a wall time received from another node, such as the start of an incarnation.
 ///
 /// # Errors
-/// As [`check_stamp`].
+/// Fails if the time is too far ahead, using the same limit as [`check_stamp`].
 pub fn check_time(now: WallTime, remote: WallTime) -> Result<(), DriftError> {
     const DAY_MS: u64 = 24 * 60 * 60 * 1000;
     let ahead_days = remote.millis_since(now) / DAY_MS;
-    // `<`: the last day begins at the limit.
+    // `<`: the limit is exclusive.
     if ahead_days < limits::STAMP_AHEAD_DAYS_MAX {
         return Ok(());
     }
@@ -159,7 +161,7 @@ fn injected_now() -> NTP64 {
     NOW.with(Cell::get)
 }
 
-/// The stamps of one node.
+/// Issues the HLC timestamps of one node.
 pub struct HybridClock(Mutex<uhlc::HLC>);
 
 impl fmt::Debug for HybridClock {
@@ -170,7 +172,8 @@ impl fmt::Debug for HybridClock {
 
 impl Default for HybridClock {
     fn default() -> Self {
-        // The id is no part of our stamps (the region is), so any will do; a fixed one needs no randomness.
+        // Versions use the region instead of this ID, so any value works. A constant avoids
+        // randomness.
         let id = uhlc::ID::try_from([1]).expect("one non-zero byte is a valid id");
         let clock = uhlc::HLCBuilder::new().with_id(id).with_clock(injected_now);
         Self(Mutex::new(clock.build()))
@@ -178,8 +181,8 @@ impl Default for HybridClock {
 }
 
 impl HybridClock {
-    /// Takes note of a stamp that was given out before a restart, promised, or seen, however far ahead it is: later ones are
-    /// greater.
+    /// Advances the clock so that all later timestamps exceed `last`, no matter how far ahead it
+    /// is. Used for remote timestamps, closed timestamps and timestamps issued before a restart.
     pub fn observe(&self, last: Hlc) {
         self.with(NTP64(last.0), |clock| {
             let accepted = clock.update_with_timestamp(&uhlc::Timestamp::new(NTP64(last.0), *clock.get_id()));
@@ -187,8 +190,8 @@ impl HybridClock {
         });
     }
 
-    /// Takes `count` consecutive stamps and returns the first; all are greater than every stamp given out or observed
-    /// before.
+    /// Reserves `count` consecutive timestamps and returns the first. All of them exceed every
+    /// timestamp issued or observed before.
     #[must_use]
     pub fn stamp(&self, now: WallTime, count: u64) -> Hlc {
         assert!(count > 0, "a commit has at least one change");
@@ -196,7 +199,7 @@ impl HybridClock {
             let first = clock.new_timestamp().get_time().0;
             if count > 1 {
                 let last = NTP64(first + count - 1);
-                // Seen from `last` itself the stamp is not ahead, so it is accepted.
+                // Set physical time to `last` so that the update passes `uhlc`'s drift check.
                 NOW.with(|cell| cell.set(last));
                 let accepted = clock.update_with_timestamp(&uhlc::Timestamp::new(last, *clock.get_id()));
                 assert!(accepted.is_ok(), "a timestamp is never ahead of itself");

@@ -1,7 +1,8 @@
-//! What makes a write that is sent again take effect once: the client's key, what was asked under it, and the outcome that
-//! is answered from then on (decision 0017).
+//! Deduplication of retried writes: the client's idempotency key, a fingerprint of the request, and
+//! the stored outcome that retries receive (decision 0017).
 //!
-//! A region's own view: remembered with the partition's commit, never shipped, no part of the digest.
+//! Idempotency records are local to a region. They are stored with the partition's commit, but are
+//! neither shipped to other regions nor included in the digest.
 
 use serde::{Deserialize, Serialize};
 
@@ -17,7 +18,7 @@ use crate::model::usage::UsedUp;
 #[serde(try_from = "String")]
 pub struct IdempotencyKey(std::sync::Arc<str>);
 
-/// Why a text is no idempotency key.
+/// An invalid idempotency key.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error(
     "the idempotency key ({bytes} bytes) is not valid: use 1 to {max} bytes of printable ASCII, \
@@ -25,15 +26,15 @@ pub struct IdempotencyKey(std::sync::Arc<str>);
     max = limits::IDEMPOTENCY_KEY_BYTES_MAX
 )]
 pub struct IdempotencyKeyError {
-    /// Its length.
+    /// Length of the rejected key.
     bytes: usize,
 }
 
 impl IdempotencyKey {
-    /// Checks length and characters.
+    /// Validates an idempotency key.
     ///
     /// # Errors
-    /// [`IdempotencyKeyError`].
+    /// Returns [`IdempotencyKeyError`] if `text` is empty, too long, or not printable ASCII.
     pub fn new(text: &str) -> Result<Self, IdempotencyKeyError> {
         let is_visible = text.bytes().all(|byte| (b' '..=b'~').contains(&byte));
         if text.is_empty() || text.len() > limits::IDEMPOTENCY_KEY_BYTES_MAX || !is_visible {
@@ -42,7 +43,6 @@ impl IdempotencyKey {
         Ok(Self(text.into()))
     }
 
-    /// The text.
     #[must_use]
     pub fn as_str(&self) -> &str {
         &self.0
@@ -57,15 +57,17 @@ impl TryFrom<String> for IdempotencyKey {
     }
 }
 
-/// A hash of everything that a request asks for, so that a key that is used for something else is noticed.
+/// A hash of a request's contents, used to detect reuse of an idempotency key for a different
+/// request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Fingerprint(pub [u8; 32]);
 
-/// Keeps these hashes apart from every other use of BLAKE3.
+/// BLAKE3 domain separation context for fingerprints.
 const CONTEXT: &str = "atoll 2026 idempotency fingerprint v1";
 
 impl Fingerprint {
-    /// Of the parts of a request, in a fixed order; each with its length, so that none can pass for a piece of another.
+    /// Hashes the parts of a request in order. Each part is length-prefixed so that the boundaries
+    /// are unambiguous.
     #[must_use]
     pub fn of_parts(parts: &[&[u8]]) -> Self {
         let mut hasher = blake3::Hasher::new_derive_key(CONTEXT);
@@ -77,26 +79,28 @@ impl Fingerprint {
     }
 }
 
-/// What a request says about being sent again.
+/// The idempotency parameters of a request.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Idempotency {
-    /// Under what its outcome is remembered.
+    /// The scope under which the outcome is stored.
     pub scope: IdempotencyScope,
-    /// What was asked under it.
+    /// Hash of the request's contents.
     pub fingerprint: Fingerprint,
 }
 
-/// Under what an outcome is remembered in a partition. Another namespace is another scope.
+/// Identifies a stored outcome within a partition. Idempotency keys are scoped to a namespace.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct IdempotencyScope {
-    /// The namespace that the client has named; also where its settings are written, which are records of the store's own.
+    /// The namespace named in the request. This also applies to settings changes, although they are
+    /// written to system records.
     pub namespace: Namespace,
-    /// The client's name for this one intent.
+    /// The key that the client chose for this request.
     pub key: IdempotencyKey,
 }
 
 impl IdempotencyScope {
-    /// Who shares room for outcomes with it: all namespaces of its tenant, or its namespace alone where that is no tenant's.
+    /// Returns the name whose share of idempotency storage is charged: the whole tenant, or the
+    /// namespace if it has no tenant.
     #[must_use]
     pub fn holder(&self) -> Namespace {
         let tenant = self.namespace.whole_tenant();
@@ -112,60 +116,64 @@ impl IdempotencyScope {
     }
 }
 
-/// What the store decided about a request: what each of its writes did, or which one was refused.
+/// The outcome of a request: the result of each write, or the write that was rejected.
 pub type Outcome = Result<Vec<Applied>, BatchRefusal>;
 
-/// An outcome that is answered again.
+/// A stored outcome that is returned to retries.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Remembered {
-    /// What was asked.
+    /// Fingerprint of the original request.
     pub fingerprint: Fingerprint,
-    /// When it was decided.
+    /// Time at which the outcome was decided.
     pub at: WallTime,
-    /// What was decided.
     pub outcome: Outcome,
 }
 
-/// Whether what was decided at `at` may be forgotten at `now`.
+/// Returns whether an outcome decided at `at` can be purged at `now`.
 #[must_use]
 pub fn is_expired(at: WallTime, now: WallTime) -> bool {
     let life = limits::IDEMPOTENCY_SECONDS * 1_000_000;
-    // `<=`: a life of n seconds is over when n seconds have passed.
+    // `<=`: a retention of n seconds ends after exactly n seconds.
     at.as_micros().saturating_add(life) <= now.as_micros()
 }
 
-/// How much a partition remembers: in all, or for one tenant or namespace.
+/// Idempotency storage used in a partition, either in total or by one tenant or namespace.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct IdempotencyTally {
-    /// Outcomes.
+    /// Number of stored outcomes.
     pub records: u64,
-    /// Bytes of them, with their keys.
+    /// Size of the stored outcomes, including their keys.
     pub bytes: u64,
 }
 
 impl IdempotencyTally {
-    /// Whether nothing more may be remembered for somebody who has `own` of it, until something has expired. Each may have as much as is
-    /// free: so one alone gets half of the room, two get a third each, and there is always some for the next (dynamic thresholds; Choudhury and
-    /// Hahne 1998).
+    /// Returns whether a holder with usage `own` must wait for records to expire before storing
+    /// more. `self` is the partition total.
+    ///
+    /// Each holder may use as much capacity as remains free (dynamic thresholds, Choudhury and
+    /// Hahne 1998). A single holder gets half and two get a third each, so there is always room for
+    /// a new holder.
     #[must_use]
     pub fn is_full_for(&self, own: &Self) -> bool {
-        // `>=`: the next one would be one more.
+        // `>=`: one more record would exceed the limit.
         self.records + own.records >= limits::IDEMPOTENCY_RECORDS_MAX
             || self.bytes + own.bytes >= limits::IDEMPOTENCY_BYTES_MAX
     }
 }
 
-/// Why a transaction was not decided. Nothing was done, and nothing is remembered of it: it may be sent again.
+/// The reason a transaction was rejected before evaluation. It changed nothing and no outcome was
+/// stored, so it can be retried.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum NotDecided {
-    /// Its key was used for another request.
+    /// The idempotency key was already used for a different request.
     #[error(
         "the idempotency key {:?} was used for another request within the last 24 hours: use a \
          new key for each new request, and send retries unchanged",
         .0.as_str()
     )]
     Reused(IdempotencyKey),
-    /// The partition remembers so much for the namespace or its tenant, and has no room for more.
+    /// The namespace or its tenant has exhausted its share of the partition's idempotency storage.
+    /// Contains its current usage.
     #[error(
         "the namespace or its tenant has reached its current limit of {} idempotency records ({} \
          bytes) in this partition, so nothing was changed; send the request without \
@@ -180,22 +188,21 @@ pub enum NotDecided {
          retry when records have expired, or raise the quota"
     )]
     OverAllowance(u64),
-    /// It adds to a namespace that has used up its quota, or whose tenant has.
+    /// The transaction adds data, but the namespace or its tenant has exhausted its quota.
     #[error(transparent)]
     UsedUp(#[from] UsedUp),
 }
 
-/// What became of a transaction.
+/// The result of a transaction.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct WriteResult {
-    /// What was decided.
     pub outcome: Outcome,
-    /// Whether that was when the request was first sent, and this is a repeat that has changed nothing.
+    /// Whether the request was a retry that changed nothing and received the stored outcome.
     pub is_repeat: bool,
 }
 
 impl WriteResult {
-    /// The version of the last change; none if there was none.
+    /// Returns the version of the last change, or `None` if nothing changed.
     #[must_use]
     pub fn version(&self) -> Option<Version> {
         let answers = self.outcome.as_ref().ok()?;

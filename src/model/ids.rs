@@ -1,6 +1,6 @@
-//! Names and numbers that identify things, each a type of its own.
+//! Strongly typed names and identifiers.
 //!
-//! Parsed once at the edge; inside, a value of these types is valid by construction.
+//! Values are validated once at the system boundary, and are valid by construction from then on.
 
 mod label;
 mod namespace;
@@ -15,39 +15,39 @@ use crate::model::limits;
 pub use label::{ClusterName, NodeId, RegionId, Tenant, Zone};
 pub use namespace::Namespace;
 
-/// Why a name was not accepted. The message says what would be.
+/// An invalid name. Each message describes the valid format.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum NameError {
-    /// Region, node or cluster name with a wrong length or character.
+    /// A region, node, cluster, zone or tenant name has an invalid length or character.
     #[error(
         "{kind} name {given:?} is not valid: use 1 to {max} characters of a-z, 0-9 and '-', starting with a letter or digit"
     )]
     Label {
-        /// What was being named.
+        /// The kind of name, such as `region` or `node`.
         kind: &'static str,
-        /// The text as given.
+        /// The rejected name.
         given: String,
         /// The length limit in bytes.
         max: usize,
     },
-    /// Namespace with a wrong length or character.
+    /// A namespace name has an invalid length or character.
     #[error(
         "namespace {0:?} is not valid: use 2 to 63 characters of a-z, 0-9 and '-', starting with \
          a letter or digit, or a valid bucket name"
     )]
     Namespace(String),
-    /// Bucket whose name breaks the rules of S3.
+    /// A bucket name violates the S3 naming rules.
     #[error(
         "bucket {0:?} is not valid: use 3 to 63 characters of a-z, 0-9, '-' and '.', with a \
          letter or digit at both ends and on both sides of each '.'; IP addresses are not allowed"
     )]
     Bucket(String),
-    /// Key, member or field with a wrong length.
+    /// A key, member or field has an invalid length.
     #[error("{kind} is {len} bytes long: it must have 1 to {max} bytes of UTF-8", max = limits::KEY_BYTES_MAX)]
     KeyLength {
         /// `key`, `member` or `field`.
         kind: &'static str,
-        /// The length as given, in bytes.
+        /// The actual length in bytes.
         len: usize,
     },
     /// Partition count that is not a power of two in range.
@@ -55,20 +55,20 @@ pub enum NameError {
     PartitionCount(u32),
 }
 
-/// A number that a region gets anew when it is created, restored from a backup or re-admitted, so that a dot is
-/// never used twice (lesson 5).
+/// A generation number that changes when a region is created, restored from a backup or
+/// re-admitted, so that dots are never reused (lesson 5).
 ///
-/// It is the time of that event, in seconds since the Unix epoch: unique without asking anybody, also when the folder
-/// that knew the one before is lost, or is an old copy.
+/// The value is the time of that event in seconds since the Unix epoch. This makes it unique
+/// without coordination, even if the data directory was lost or rolled back.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Incarnation(pub u32);
 
 impl Incarnation {
-    /// The smallest one.
+    /// The lowest incarnation.
     pub const FIRST: Self = Self(1);
 
-    /// The incarnation that begins at `now`, after `previous` if there was one: always a greater one, whatever the
-    /// clock says.
+    /// Returns the incarnation that starts at `now`. The result is greater than `previous` even if
+    /// the clock is behind.
     #[must_use]
     pub fn begin(now: WallTime, previous: Option<Self>) -> Self {
         let seconds = u32::try_from(now.as_millis() / 1000).unwrap_or(u32::MAX);
@@ -79,8 +79,9 @@ impl Incarnation {
     /// Returns the last incarnation that a new one must follow, given that `self` is the latest
     /// known to be in use and `clock` is the incarnation that would start now.
     ///
-    /// Uniqueness after a rollback normally comes from the clock. If the clock is far behind `self`,
-    /// every restore of the same snapshot would continue at `self + 1`, so `random` picks a gap.
+    /// Uniqueness after a rollback normally comes from the clock. If the clock is far behind
+    /// `self`, every restore of the same snapshot would continue at `self + 1`, so `random` picks a
+    /// gap.
     #[must_use]
     pub fn skip_if_ahead_of(self, clock: Self, random: u64) -> Self {
         const CLOCK_ERROR_SECONDS: u32 = 10;
@@ -94,26 +95,24 @@ impl Incarnation {
         )
     }
 
-    /// When it began, by the clock of whoever began it.
+    /// Returns the start time, according to the clock of the node that started the incarnation.
     #[must_use]
     pub fn begun(self) -> WallTime {
         WallTime::from_millis(u64::from(self.0) * 1000)
     }
 }
 
-/// The actor of every dot: a region in one incarnation.
+/// Identifies the writer in a dot: one incarnation of a region.
 ///
-/// Ordered by region name first, as the tie-break of last-write-wins needs it.
+/// Ordered by region name first, as required by the last-writer-wins tiebreak.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct ReplicaId {
-    /// The region.
     pub region: RegionId,
-    /// Which incarnation of it.
     pub incarnation: Incarnation,
 }
 
 impl fmt::Display for ReplicaId {
-    /// Region and incarnation: `us-east@1790000000`.
+    /// Formats the ID as region and incarnation, for example `us-east@1790000000`.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}@{}", self.region, self.incarnation.0)
     }
@@ -135,16 +134,18 @@ impl fmt::Display for PartitionId {
     }
 }
 
-/// How many partitions the cluster has: a power of two, fixed for ever and equal in all regions.
+/// Number of partitions in the cluster. It is a power of two, is the same in all regions, and never
+/// changes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(try_from = "u32", into = "u32")]
 pub struct PartitionCount(u16);
 
 impl PartitionCount {
-    /// Checks the count.
+    /// Validates a partition count.
     ///
     /// # Errors
-    /// [`NameError::PartitionCount`] unless it is a power of two from 1 to [`limits::PARTITIONS_MAX`].
+    /// Returns [`NameError::PartitionCount`] unless `count` is a power of two from 1 to
+    /// [`limits::PARTITIONS_MAX`].
     pub fn new(count: u32) -> Result<Self, NameError> {
         if count.is_power_of_two() && count <= u32::from(limits::PARTITIONS_MAX) {
             Ok(Self(u16::try_from(count).expect("checked against a u16 limit")))
@@ -153,7 +154,6 @@ impl PartitionCount {
         }
     }
 
-    /// The count as a number.
     #[must_use]
     pub fn get(self) -> u16 {
         self.0
@@ -179,15 +179,16 @@ impl From<PartitionCount> for u32 {
     }
 }
 
-/// Position of a change among those of its replica in one partition; counts from 1 without gaps, 0 means "none yet".
+/// Sequence number of a change within one replica and partition. Starts at 1 and has no gaps. 0
+/// means no changes yet.
 pub type Seq = u64;
 
-/// Position of an entry in a region's partition log; counts from 1 without gaps, 0 means "none yet".
+/// Index of an entry in a region's partition log. Starts at 1 and has no gaps. 0 means no entries
+/// yet.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize, Default)]
 pub struct LogIndex(pub u64);
 
 impl LogIndex {
-    /// The index after this one.
     #[must_use]
     pub fn next(self) -> Self {
         Self(self.0 + 1)
@@ -207,10 +208,11 @@ macro_rules! key_type {
         pub struct $name(std::sync::Arc<str>);
 
         impl $name {
-            /// Checks the length; the text may hold any UTF-8.
+            /// Validates the length of `text`, which may contain any characters.
             ///
             /// # Errors
-            /// [`NameError::KeyLength`] unless it has 1 to [`limits::KEY_BYTES_MAX`] bytes.
+            /// Returns [`NameError::KeyLength`] unless `text` is 1 to [`limits::KEY_BYTES_MAX`]
+            /// bytes long.
             pub fn new(text: &str) -> Result<Self, NameError> {
                 if text.is_empty() || text.len() > limits::KEY_BYTES_MAX {
                     return Err(NameError::KeyLength { kind: $kind, len: text.len() });
@@ -218,7 +220,6 @@ macro_rules! key_type {
                 Ok(Self(text.into()))
             }
 
-            /// The text.
             #[must_use]
             pub fn as_str(&self) -> &str {
                 &self.0

@@ -1,5 +1,6 @@
-//! When objects, old versions and unfinished uploads are over by the rules of their bucket. What then becomes of a version is decided where it is
-//! written: see [`ExpireVersion`](crate::model::rows::Operation::ExpireVersion).
+//! Evaluates bucket lifecycle rules to determine when objects, noncurrent versions and incomplete
+//! multipart uploads expire. The effect of expiration is decided in the write path, by
+//! [`ExpireVersion`](crate::model::rows::Operation::ExpireVersion).
 
 use crate::model::hlc::WallTime;
 use crate::model::limits;
@@ -7,17 +8,17 @@ use crate::model::object::ObjectSummary;
 
 const DAY_MICROS: u64 = 24 * 60 * 60 * 1_000_000;
 
-/// When current versions are over.
+/// Expiration of current object versions.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Expiration {
-    /// So many days after they were written.
+    /// Expires this many days after the version was written.
     Days(u32),
-    /// From then on, whenever they were written.
+    /// Expires from this date on, regardless of when the version was written.
     Date(WallTime),
 }
 
 impl Expiration {
-    /// When an object is over that was written then.
+    /// Returns the expiration time of an object with the given write time.
     fn of(self, written: WallTime) -> WallTime {
         match self {
             Self::Days(days) => midnight_after(written, days),
@@ -26,37 +27,39 @@ impl Expiration {
     }
 }
 
-/// When versions are over that others have taken the place of.
+/// Expiration of noncurrent object versions.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct OldVersions {
-    /// So many days after that.
+    /// Number of days after a version becomes noncurrent.
     pub days: u32,
-    /// But for so many, the newest ones. Delete markers are none of them.
+    /// Number of newest noncurrent versions to retain, not counting delete markers.
     pub kept: usize,
 }
 
-/// A rule of a bucket: which objects it is about, and when they are over.
+/// A bucket lifecycle rule, consisting of an object filter and expiration actions.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Rule {
-    /// What clients call it.
+    /// The client-visible rule ID.
     pub id: String,
-    /// Of their keys.
+    /// Key prefix that an object must have.
     pub prefix: String,
-    /// They have all of these.
+    /// Tags that must all be present on an object.
     pub tags: Vec<(String, String)>,
-    /// In bytes.
+    /// Exclusive lower bound on object size, in bytes.
     pub larger_than: Option<u64>,
-    /// See [`Self::larger_than`].
+    /// Exclusive upper bound on object size, in bytes.
     pub smaller_than: Option<u64>,
     pub expiration: Option<Expiration>,
-    /// Delete markers that hide nothing are over at once; else as objects are.
+    /// Whether delete markers without older versions expire immediately. Otherwise they expire like
+    /// objects.
     pub ends_markers: bool,
     pub old_versions: Option<OldVersions>,
-    /// Uploads are over so many days after they were begun. Only the prefix matters.
+    /// Days after initiation at which incomplete multipart uploads expire. Only the prefix filter
+    /// applies to uploads.
     pub upload_days: Option<u32>,
 }
 
-/// What was over.
+/// The kind of item that expired.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Ended {
     Object,
@@ -68,7 +71,7 @@ pub enum Ended {
 impl Ended {
     pub const ALL: [Self; 4] = [Self::Object, Self::OldVersion, Self::DeleteMarker, Self::Upload];
 
-    /// Its name in metrics.
+    /// Returns the metric label value.
     #[must_use]
     pub fn name(self) -> &'static str {
         match self {
@@ -80,33 +83,34 @@ impl Ended {
     }
 }
 
-/// The versions of a key that a listing has shown so far.
+/// Summary of the versions of the current key that a listing has returned so far.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Passed {
     key: String,
-    /// When the last one was written.
+    /// Write time of the last version returned.
     written: WallTime,
-    /// How many old ones there were, without delete markers.
+    /// Number of noncurrent versions returned, excluding delete markers.
     old: usize,
 }
 
-/// A version of an object, and where it stands among the others.
+/// An object version to evaluate for expiration, with its position in the version history.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Candidate<'a> {
     pub key: &'a str,
     pub version: &'a ObjectSummary,
-    /// None as long as nobody has read them: it may have any.
+    /// The version's tags. `None` if they have not been read yet, which matches every tag filter.
     pub tags: Option<&'a [(String, String)]>,
-    /// Since when another one has its place; none of the current one.
+    /// Time at which the version became noncurrent, or `None` for the current version.
     pub replaced: Option<WallTime>,
-    /// How many newer ones are old, too, without delete markers.
+    /// Number of newer noncurrent versions, excluding delete markers.
     pub newer: usize,
-    /// There is an older one, as far as somebody has looked.
+    /// Whether an older version is known to exist.
     pub has_older: bool,
 }
 
 impl<'a> Candidate<'a> {
-    /// The next version of a listing, which shows those of a key one after the other and the newest first.
+    /// Creates the candidate for the next version in a listing. The listing must group versions by
+    /// key, newest first.
     pub fn next(
         passed: &mut Option<Passed>,
         key: &'a str,
@@ -131,7 +135,7 @@ impl<'a> Candidate<'a> {
         candidate
     }
 
-    /// Whether a rule says so.
+    /// Returns whether any rule expires this version as of `now`.
     #[must_use]
     pub fn is_over(&self, rules: &[Rule], now: WallTime) -> bool {
         let size = (!self.version.is_delete_marker).then_some(self.version.size);
@@ -139,7 +143,7 @@ impl<'a> Candidate<'a> {
         rules.iter().any(ends)
     }
 
-    /// What it is, once it is over.
+    /// Returns the category under which the version's expiration is counted.
     #[must_use]
     pub fn ended(&self) -> Ended {
         match self.replaced {
@@ -151,7 +155,8 @@ impl<'a> Candidate<'a> {
 }
 
 impl Rule {
-    /// Whether it is about a version. A delete marker has no size and no tags; of others these may not be known.
+    /// Returns whether the rule's filter matches a version. `size` is `None` for a delete marker,
+    /// which has neither size nor tags. `tags` is `None` if the tags are unknown.
     fn selects(&self, key: &str, size: Option<u64>, tags: Option<&[(String, String)]>) -> bool {
         if !key.starts_with(&self.prefix) {
             return false;
@@ -159,7 +164,7 @@ impl Rule {
         let Some(size) = size else {
             return self.tags.is_empty() && self.larger_than.is_none() && self.smaller_than.is_none();
         };
-        // `>` and `<`, as their names say.
+        // Both size bounds are exclusive.
         self.larger_than.is_none_or(|least| size > least)
             && self.smaller_than.is_none_or(|most| size < most)
             && tags.is_none_or(|tags| self.tags.iter().all(|tag| tags.contains(tag)))
@@ -169,7 +174,7 @@ impl Rule {
         let is_marker = candidate.version.is_delete_marker;
         if let Some(replaced) = candidate.replaced {
             let is_over = |rule: OldVersions| {
-                // `>=`: so many newer ones are kept instead.
+                // `>=`: newer versions already fill the retention count.
                 candidate.newer >= rule.kept && midnight_after(replaced, rule.days) <= now
             };
             return self.old_versions.is_some_and(is_over);
@@ -187,13 +192,14 @@ impl Rule {
     }
 }
 
-/// The first midnight (UTC) when so many days have passed since then, as S3 counts.
+/// Adds `days` to `since` and rounds up to the next midnight UTC, as S3 does.
 fn midnight_after(since: WallTime, days: u32) -> WallTime {
     let day = since.as_micros() / DAY_MICROS + u64::from(days) + 1;
     WallTime::from_micros(day.saturating_mul(DAY_MICROS))
 }
 
-/// When a current version will be over that was written then, and the rule that says so; none where no rule does.
+/// Returns the earliest expiration time of a current version and the rule that sets it, or `None`
+/// if no rule applies.
 #[must_use]
 pub fn end_of<'a>(
     rules: &'a [Rule],
@@ -207,7 +213,8 @@ pub fn end_of<'a>(
     ends.min_by_key(|(end, _)| *end)
 }
 
-/// What all keys begin with whose objects rules may end; none where they end no objects.
+/// Returns the longest key prefix shared by all rules that expire objects, or `None` if there are
+/// no such rules.
 #[must_use]
 pub fn prefix_of(rules: &[Rule]) -> Option<&str> {
     let rules = rules.iter().filter(|rule| rule.is_about_objects());
@@ -220,7 +227,7 @@ pub fn prefix_of(rules: &[Rule]) -> Option<&str> {
     })
 }
 
-/// Whether an upload is over that was begun then.
+/// Returns whether a multipart upload initiated at `begun` has expired.
 #[must_use]
 pub fn is_upload_over(rules: &[Rule], key: &str, begun: WallTime, now: WallTime) -> bool {
     let rules = rules.iter().filter(|rule| key.starts_with(&rule.prefix));
@@ -239,7 +246,7 @@ mod tests {
         WallTime::from_micros(day * DAY_MICROS + hour * DAY_MICROS / 24)
     }
 
-    /// Of 5 bytes, written in the afternoon of a day.
+    /// Returns a 5-byte version or a delete marker, written at 15:00 on `day`.
     fn written(day: u64, is_delete_marker: bool) -> ObjectSummary {
         let version = Version {
             hlc: Hlc::from_wall(at(day, 15)),

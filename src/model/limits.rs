@@ -1,5 +1,6 @@
-//! Every limit of the store, each with the reason for its number (design rule 11: nothing is unbounded). Here are those of data and
-//! clusters, and in the files below all others, under the same path.
+//! All limits of the store, each with the rationale for its value (design rule 11: nothing is
+//! unbounded). This file defines the data and cluster limits, and re-exports the rest from its
+//! submodules.
 
 mod access;
 mod clients;
@@ -13,57 +14,69 @@ pub use nodes::*;
 pub use objects::*;
 pub use storage::*;
 
-/// Region, node and cluster names: they are parts of DNS labels (63) in certificates and of every dot, so short.
+/// Maximum length of region, node and cluster names. They must be short because they appear in
+/// every dot and within the 63-byte DNS labels of certificates.
 pub const LABEL_BYTES_MAX: usize = 24;
 
-/// Namespace names, by the HTTP contract (they fit a DNS label, as bucket names must later).
+/// Minimum length of a namespace name, set by the HTTP contract.
 pub const NAMESPACE_BYTES_MIN: usize = 2;
-/// See [`NAMESPACE_BYTES_MIN`].
+/// Maximum length of a namespace name, set by the HTTP contract. A name fits in a DNS label, as
+/// bucket names must.
 pub const NAMESPACE_BYTES_MAX: usize = 63;
 
-/// Keys, members and fields, by the HTTP contract (the limit of S3 keys, so that objects fit later).
+/// Maximum length of keys, members and fields, set by the HTTP contract. Matches the S3 limit on
+/// object keys.
 pub const KEY_BYTES_MAX: usize = 1024;
 
-/// Register and field values, by the HTTP contract; larger things are objects.
+/// Maximum size of a register or field value, set by the HTTP contract. Larger data belongs in
+/// objects.
 pub const VALUE_BYTES_MAX: usize = 1024 * 1024;
 
-/// Arrays and objects inside each other in the value of a map's field. A map is read as a whole, with two more around each value,
-/// and parsers stop at 127 levels (ours among them) or soon after; nobody nests documents that deeply.
+/// Maximum JSON nesting depth of a map field value. Reading a whole map adds two levels, and
+/// parsers, including ours, stop at about 127. Real documents are far shallower.
 pub const JSON_DEPTH_MAX: usize = 100;
 
-/// `Content-Type` of a register. Real ones are under 100 bytes; the row must not grow by a header.
+/// Maximum length of a register's `Content-Type`. Real values are under 100 bytes, and the header
+/// must not bloat the row.
 pub const CONTENT_TYPE_BYTES_MAX: usize = 256;
 
-/// Days that a remote stamp may be ahead of this node's time: ten years. Clocks are wrong by a time zone, a year or a typing
-/// error; stamps end in 2106, and what was taken in pulls all others ahead for good.
+/// Limit on how far a remote timestamp may be ahead of the local clock: ten years. This tolerates a
+/// wrong time zone, a wrong year or a typo. A limit is needed because timestamps overflow in 2106,
+/// and an accepted timestamp advances all clocks permanently.
 pub const STAMP_AHEAD_DAYS_MAX: u64 = 3650;
 
-/// Partitions of a cluster. Each costs a digest (16 KiB) and a vector in heartbeats; 1024 serve hundreds of nodes.
+/// Maximum number of partitions in a cluster. Each costs a 16 KiB digest and a version vector in
+/// heartbeats. 1024 is enough for hundreds of nodes.
 pub const PARTITIONS_MAX: u16 = 1024;
 
-/// Regions of a cluster. Every vector has an entry for each; full-mesh links grow with the square.
+/// Maximum number of regions in a cluster. Every version vector has an entry per region, and the
+/// number of full-mesh links grows quadratically.
 pub const REGIONS_MAX: usize = 32;
 
-/// Bytes of `regions.toml`: [`REGIONS_MAX`] regions of [`NODES_PER_REGION_MAX`] nodes, generously commented.
+/// Maximum size of `regions.toml`. Fits [`REGIONS_MAX`] regions of [`NODES_PER_REGION_MAX`] nodes
+/// with ample comments.
 pub const CONFIG_BYTES_MAX: u64 = 4 * 1024 * 1024;
 
-/// Nodes of a region, so that configuration and status stay readable.
+/// Maximum number of nodes in a region. Keeps the configuration and status output readable.
 pub const NODES_PER_REGION_MAX: usize = 256;
 
-/// Replicas of a partition in a region: 7 survive the loss of three nodes at once, and every write waits for four.
+/// Maximum number of replicas of a partition in a region. Seven replicas tolerate three
+/// simultaneous node failures, and every write waits for four.
 pub const REPLICATION_FACTOR_MAX: usize = 7;
 
-/// Nodes that `atoll dev` runs in each region, at most: their ports are 100 apart.
+/// Maximum number of nodes per region in `atoll dev`, which spaces their ports 100 apart.
 pub const DEV_NODES_MAX: usize = 9;
 
-/// Operations of one request on a set or map: keeps a commit under [`COMMIT_BYTES_MAX`] with keys of full length.
+/// Maximum number of operations in one set or map request. Keeps a commit under
+/// [`COMMIT_BYTES_MAX`] even with maximum-length keys.
 pub const OPERATIONS_PER_REQUEST_MAX: usize = 1000;
 
-/// Changes in one commit. Larger ones gain nothing: one fsync is already shared by that many.
+/// Maximum number of changes in one commit. The fsync is fully amortized at this size, so larger
+/// commits gain nothing.
 pub const COMMIT_CHANGES_MAX: usize = 1024;
 
-/// Bytes of payload and keys in one commit: one request's largest body plus as much again for grouping.
-/// A commit is the unit of every queue and frame, so this bounds them.
+/// Maximum size of the payloads and keys in one commit: twice the largest request body, to allow
+/// batching. Queues and frames hold whole commits, so this also bounds their size.
 pub const COMMIT_BYTES_MAX: usize = 4 * 1024 * 1024;
 
 /// Maximum stored bytes of the rows that one transaction touches, unless it touches only one row.
@@ -82,34 +95,38 @@ pub const WRITE_READ_BYTES_PER_SECOND: u64 = 256 * 1024 * 1024;
 /// a burst do not time out.
 pub const WRITE_READ_BURST_MS: u64 = 1000;
 
-/// `Idempotency-Key`, by the HTTP contract: a UUID has 36.
+/// Maximum length of `Idempotency-Key`, set by the HTTP contract. A UUID takes 36 bytes.
 pub const IDEMPOTENCY_KEY_BYTES_MAX: usize = 128;
-/// How long the outcome of a request with an idempotency key is remembered, by the HTTP contract: a day.
+/// Retention period of idempotency records, set by the HTTP contract.
 pub const IDEMPOTENCY_SECONDS: u64 = 24 * 60 * 60;
-/// Outcomes that a partition remembers; over it writes with a key get 503 until some have expired. One tenant alone may have half of
-/// them: with 64 partitions 700 such writes a second all day long.
+/// Maximum number of idempotency records per partition. At the limit, writes with an idempotency
+/// key receive 503 until records expire. A single tenant may use half, which sustains 700 such
+/// writes per second with 64 partitions.
 pub const IDEMPOTENCY_RECORDS_MAX: u64 = 2 * 1024 * 1024;
-/// The same in bytes, since the outcome of a batch has an entry for each operation: 250 bytes for each outcome.
+/// Maximum total size of the idempotency records of a partition, about 250 bytes per record. A size
+/// limit is needed because a batch's outcome has one entry per operation.
 pub const IDEMPOTENCY_BYTES_MAX: u64 = 512 * 1024 * 1024;
-/// Expired outcomes that one entry of a partition forgets, each second: as many as a commit may have changes, so that
-/// no client waits longer behind it than behind other writes. With 64 partitions 65 000 a second, more than are made.
+/// Maximum number of expired idempotency records that a partition purges in one entry, once per
+/// second. Equals the commit size limit, so a sweep delays clients no more than other writes do.
+/// With 64 partitions this purges 65,000 records per second, which exceeds the creation rate.
 pub const IDEMPOTENCY_SWEEP_MAX: usize = COMMIT_CHANGES_MAX;
 
-/// Life of a register in seconds, at most: ten years of 365 days. Longer is for ever in practice, and probably
-/// milliseconds by mistake.
+/// Maximum TTL of a register: ten 365-day years. A longer TTL is effectively infinite, and was
+/// probably given in milliseconds by mistake.
 pub const TTL_SECONDS_MAX: u64 = 10 * 365 * 24 * 60 * 60;
 
-/// Versions that one register row keeps under the policy `siblings` (lesson 4): 32 regions writing at once.
+/// Maximum number of versions in one register row under the `siblings` policy (lesson 4).
+/// Accommodates 32 regions writing concurrently.
 pub const SIBLINGS_MAX: usize = 64;
 
-/// Versions that one write says it has seen: no register has more, since each region stops its own writers at
-/// [`SIBLINGS_MAX`].
+/// Maximum number of versions in a write's causal context. No register can have more, because each
+/// region rejects local writes at [`SIBLINGS_MAX`].
 pub const CONTEXT_VERSIONS_MAX: usize = REGIONS_MAX * SIBLINGS_MAX;
 
-/// Entries of the conflict ledger that a node keeps. Above this number, the tenants with the most
+/// Maximum number of conflict log entries per node. Above this number, the tenants with the most
 /// entries lose their oldest ones.
 pub const LEDGER_ENTRIES_MAX: u64 = 1_000_000;
 
-/// Leaves of a partition's digest, as a power of two: at 10 M rows in 64 partitions a leaf covers 150 rows, and all
-/// leaves of a node take 1 MiB.
+/// Base-2 logarithm of the number of digest leaves per partition. With 10 million rows in 64
+/// partitions, a leaf covers 150 rows and a node's leaves take 1 MiB.
 pub const DIGEST_LEAF_BITS: u32 = 10;

@@ -1,5 +1,8 @@
-//! Which chunks of objects a node lacks though its rows need them, and when it asks others for them. New ones come with rows; all of them are
-//! found by a search through the references, at the start and whenever rows have come by another way.
+//! Tracks chunks that a node's rows reference but that are not stored locally, and schedules pulls
+//! for them.
+//!
+//! New missing chunks are reported as rows are applied. A full scan of the references finds the
+//! rest. It runs at startup and whenever rows arrive by another path.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -7,72 +10,76 @@ use crate::model::limits;
 use crate::model::object::ChunkId;
 use crate::model::tick::Tick;
 
-/// Until a chunk is asked for again that nobody had, and twice as long each time: another node of the region may be getting it now.
+/// Initial backoff after a failed pull, doubled on each failure. Short because another node in the
+/// region may be pulling the chunk already.
 const PAUSE_MS: u64 = 250;
-/// The longest pause: a region that comes back is asked soon.
+/// Maximum backoff, so that a recovered region is retried soon.
 const PAUSE_MS_MAX: u64 = 60_000;
-/// For so long only the node that leads a partition asks other regions, and the others ask that one: so each chunk comes once.
+/// Period during which only the partition leader pulls a chunk from other regions, while followers
+/// pull it from the leader. Each chunk then crosses regions only once.
 const PATIENCE_MS: u64 = 10_000;
-/// Until a search is repeated that has found more than there is room for: a region that comes back may have had them all along.
+/// Delay before rescanning after missing chunks were evicted to free capacity. A region that has
+/// since recovered may hold them.
 const SEARCH_AGAIN_MS: u64 = 3_600_000;
 
 #[derive(Debug, Clone, Copy)]
 struct Missing {
     since: Tick,
-    /// When it is to be asked for.
+    /// Time of the next pull attempt.
     due: Tick,
-    /// How often nobody had it.
+    /// Number of failed pull attempts.
     failures: u32,
 }
 
-/// A search through the references, in the order of the chunks.
+/// Progress of a scan of all chunk references, in address order.
 #[derive(Debug, Clone, Copy, Default)]
 struct Search {
-    /// When it goes on.
+    /// Time at which the scan resumes.
     due: Tick,
     upto: Option<ChunkId>,
     /// Missing chunks found in the scope of `upto`.
     found: u64,
 }
 
-/// A chunk that is to be asked for now.
+/// A missing chunk that is due to be pulled.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct DueChunk {
     pub id: ChunkId,
-    /// Whoever should have brought it into the region has not.
+    /// Whether the leader's grace period has elapsed, so that any node may pull the chunk from
+    /// another region.
     pub is_overdue: bool,
 }
 
-/// What a node lacks, and what it has got.
+/// The missing chunks of a node, and its pull statistics.
 #[derive(Debug, Default)]
 pub struct MissingChunks {
     chunks: BTreeMap<ChunkId, Missing>,
-    /// The same by when they are due.
+    /// Index of `chunks`, ordered by due time.
     order: BTreeSet<(Tick, ChunkId)>,
     search: Option<Search>,
-    /// Those that somebody was asked for in vain.
+    /// Number of tracked chunks with at least one failed pull.
     failed: usize,
-    /// So many of them have made room for others since the search began.
+    /// Number of failed chunks evicted since the scan started.
     passed_over: u64,
-    /// Chunks that others have given.
+    /// Number of chunks pulled from other nodes.
     pub pulled: u64,
     pub pulled_bytes: u64,
-    /// How often nobody had one.
+    /// Total number of failed pull attempts.
     pub failures: u64,
-    /// Chunks that were not any more what had been written.
+    /// Number of chunks found to be corrupt.
     pub damaged: u64,
 }
 
 impl MissingChunks {
-    /// Those that are known to be missing.
+    /// Returns the number of tracked missing chunks.
     #[must_use]
     pub fn known(&self) -> usize {
         self.chunks.len()
     }
 
-    /// About how many there are, also while a search goes on. Hashes are uniform within a scope, so
-    /// the searched part of the current scope predicts the rest of it. Later scopes are not
-    /// included.
+    /// Estimates the number of missing chunks, even during a scan. Hashes are uniform within a
+    /// scope, so the scanned part of the current scope predicts the rest of it. Later scopes are
+    /// not included.
     #[must_use]
     pub fn expected(&self) -> u64 {
         let known = self.chunks.len() as u64 + self.passed_over;
@@ -85,12 +92,12 @@ impl MissingChunks {
             return known;
         };
         let [first, second, ..] = upto.hash();
-        // Of 65 536 parts.
+        // Scanned fraction of the scope, in units of 1/65,536.
         let searched = u64::from(u16::from_be_bytes([first, second])) + 1;
         known + found.saturating_mul(65_536 - searched) / searched
     }
 
-    /// For how long the oldest one is missing, in milliseconds; 0 if none is.
+    /// Returns how long the oldest chunk has been missing, or 0 if no chunk is missing.
     #[must_use]
     pub fn longest_ms(&self, now: Tick) -> u64 {
         let times = self.chunks.values();
@@ -98,7 +105,7 @@ impl MissingChunks {
         times.max().unwrap_or_default()
     }
 
-    /// The next ones to be asked for.
+    /// Returns the next batch of chunks to pull.
     #[must_use]
     pub fn due(&self, now: Tick) -> Vec<DueChunk> {
         let due = self.order.iter().take_while(|(due, _)| *due <= now);
@@ -109,7 +116,7 @@ impl MissingChunks {
         due.take(limits::PULLED_CHUNKS_MAX).map(chunk).collect()
     }
 
-    /// When there is something to do; none as long as nothing is missing.
+    /// Returns when the next pull or scan step is due, or `None` if there is no work.
     #[must_use]
     pub fn next_due(&self) -> Option<Tick> {
         let search = self.search.filter(|_| self.has_room());
@@ -117,7 +124,8 @@ impl MissingChunks {
         search.map(|search| search.due).into_iter().chain(chunk).min()
     }
 
-    /// Behind which chunk the search goes on now; none if it does not, or there is no room for what it finds.
+    /// Returns the cursor at which the scan resumes, where `Some(None)` is the start. Returns
+    /// `None` if no scan is due or there is no capacity for its results.
     #[must_use]
     pub fn search_after(&self, now: Tick) -> Option<Option<ChunkId>> {
         let search = self
@@ -126,17 +134,19 @@ impl MissingChunks {
         Some(search.upto)
     }
 
-    /// What nobody had makes room for what somebody may have.
+    /// Returns whether another page of scan results fits. Chunks with failed pulls can be evicted,
+    /// so they do not count.
     fn has_room(&self) -> bool {
         self.chunks.len() - self.failed + limits::CHUNK_PAGE_MAX <= limits::MISSING_CHUNKS_MAX
     }
 
-    /// What is missing is to be looked for among all references, from the first one on.
+    /// Starts a scan of all references from the beginning.
     pub fn begin_search(&mut self) {
         self.search = Some(Search::default());
     }
 
-    /// The search has found these, and goes on behind `next`, or has ended.
+    /// Records one page of scan results. `next` is the cursor for the next page, or `None` if the
+    /// scan is complete.
     pub fn searched(&mut self, found: Vec<ChunkId>, next: Option<ChunkId>, now: Tick) {
         let before = self.search.unwrap_or_default();
         if before.upto.is_none() {
@@ -154,7 +164,7 @@ impl MissingChunks {
         self.note(found, now);
     }
 
-    /// These are missing. What there is no room for is found by another search.
+    /// Adds missing chunks. Chunks that do not fit are found again by a later scan.
     pub fn note(&mut self, chunks: impl IntoIterator<Item = ChunkId>, now: Tick) {
         let mut new: BTreeSet<ChunkId> = chunks.into_iter().collect();
         new.retain(|id| !self.chunks.contains_key(id));
@@ -166,7 +176,7 @@ impl MissingChunks {
             });
         }
         for id in new {
-            // `>=`: there is room for one more then.
+            // `>=`: the insert below needs one free slot.
             if self.chunks.len() >= limits::MISSING_CHUNKS_MAX {
                 return self.begin_search();
             }
@@ -180,7 +190,7 @@ impl MissingChunks {
         }
     }
 
-    /// Forgets as many as it takes of those that nobody had, first those that are due last.
+    /// Evicts chunks with failed pulls, latest due time first, to make room for `count` more.
     fn make_room(&mut self, count: usize) {
         let over = (self.chunks.len() + count).saturating_sub(limits::MISSING_CHUNKS_MAX);
         let order = self.order.iter().rev().map(|(_, id)| *id);
@@ -190,7 +200,7 @@ impl MissingChunks {
         self.passed_over += failed.len() as u64;
     }
 
-    /// It is here, or nobody needs it any more.
+    /// Stops tracking a chunk that is now stored locally or no longer referenced.
     pub fn forget(&mut self, id: &ChunkId) {
         if let Some(missing) = self.chunks.remove(id) {
             self.failed -= usize::from(missing.failures > 0);
@@ -198,14 +208,14 @@ impl MissingChunks {
         }
     }
 
-    /// Somebody had it.
+    /// Records a successful pull.
     pub fn note_pulled(&mut self, id: &ChunkId, bytes: usize) {
         self.forget(id);
         self.pulled += 1;
         self.pulled_bytes += bytes as u64;
     }
 
-    /// Nobody who was asked had it.
+    /// Records that no queried node had the chunk, and schedules a retry with exponential backoff.
     pub fn note_failure(&mut self, id: &ChunkId, now: Tick) {
         self.failures += 1;
         if let Some(missing) = self.chunks.get_mut(id) {
@@ -274,7 +284,7 @@ mod tests {
         assert_eq!(missing.search_after(at(0)), None);
         missing.begin_search();
         assert_eq!(missing.search_after(at(0)), Some(None));
-        // A quarter.
+        // A quarter of the scope has been scanned.
         missing.searched(vec![chunk(1), chunk(2)], Some(chunk(64)), at(0));
         assert_eq!((missing.known(), missing.expected()), (2, 7));
         missing.searched(Vec::new(), None, at(0));
@@ -306,7 +316,7 @@ mod tests {
         missing.note([numbered(most)], at(1));
         assert_eq!(due(&missing, 1), [numbered(most)]);
         assert_eq!((missing.known() as u64, missing.expected()), (most, most + 1));
-        // It may be elsewhere by then.
+        // The evicted chunk may have become available by the time of the rescan.
         assert_eq!(missing.search_after(at(SEARCH_AGAIN_MS)), None);
         assert_eq!(missing.search_after(at(SEARCH_AGAIN_MS + 1)), Some(None));
         missing.searched(Vec::new(), None, at(SEARCH_AGAIN_MS + 1));

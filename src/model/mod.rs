@@ -1,4 +1,4 @@
-//! PURE: what the store decides, without I/O, clocks or randomness of its own.
+//! PURE: the store's decision logic, with no I/O, clocks or randomness.
 
 pub mod access;
 pub mod agreement;

@@ -1,124 +1,132 @@
-//! The mutation corpus: known bugs that simulation builds can switch on, to see that the checkers would find them. In
-//! every other build [`is_on`] is `false` at compile time and nothing of this remains.
+//! The mutation corpus: deliberate bugs that simulation builds can enable to verify that the
+//! checkers detect them. In all other builds [`is_on`] is `false` at compile time, so the bugs are
+//! compiled out.
 
-/// A bug. Each is a mistake that somebody could make, or that a system like this one has shipped.
+/// An injectable bug. Each is a plausible mistake, or one that a similar system has shipped.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Mutation {
-    /// Writes are answered when they are handed to the disk, not when they are safe.
+    /// Writes are acknowledged when submitted to the disk, before they are durable.
     AnswerBeforeSync,
-    /// A peer's commits are acknowledged when they arrive, not when they are safe.
+    /// A peer's commits are acknowledged on arrival, before they are durable.
     AcknowledgeOnArrival,
-    /// Commits are applied without waiting for what they depend on.
+    /// Commits are applied without waiting for their dependencies.
     SkipDependencies,
-    /// A gap in a replica's seqs is passed over.
+    /// A gap in a replica's sequence numbers is ignored.
     SkipGap,
-    /// What was applied is applied and logged again when it arrives again.
+    /// A duplicate commit is applied and logged again.
     ApplyTwice,
-    /// A merged version gets a new stamp.
+    /// A merged version receives a new timestamp.
     RestampOnMerge,
-    /// The version that arrives last wins, not the one with the highest stamp.
+    /// The last version to arrive wins, regardless of its timestamp.
     LastArrivalWins,
-    /// What loses is not put into the ledger.
+    /// Losing versions are not written to the conflict log.
     ForgetLosers,
-    /// A delete leaves no marker, so that an older concurrent write can come back.
+    /// A delete leaves no tombstone, so an older concurrent write can resurrect the value.
     CollectTombstoneEarly,
-    /// Of concurrent adds of a member only the newest is kept.
+    /// Only the newest of several concurrent adds of a member is kept.
     DropDot,
-    /// A remove takes what it has not seen.
+    /// A remove also deletes concurrent additions that it has not observed.
     RemoveUnseen,
-    /// A remove of a field leaves what it has seen.
+    /// Removing a field leaves its observed versions in place.
     KeepRemovedField,
     /// A counter's totals from other regions are added, not merged.
     AddTotals,
-    /// A reset takes what it has not seen.
+    /// A reset also clears concurrent changes that it has not observed.
     ResetUnseen,
-    /// A precondition, of whatever type, looks at what is stored and not at the writes before it in the same entry.
+    /// Preconditions of any type check stored state and ignore earlier writes in the same entry.
     StalePrecondition,
-    /// A write that names the siblings it replaces takes the others too.
+    /// A write that lists the siblings it replaces also replaces all other siblings.
     ReplaceUnseenSiblings,
-    /// After a restart stamps begin at the clock, wherever it is, and not behind the last one given.
+    /// After a restart, timestamps resume from the wall clock instead of after the last issued
+    /// timestamp.
     ForgetLastStamp,
-    /// The vector is not stored with the rows.
+    /// The version vector is not persisted with the rows.
     ForgetVector,
     /// A replaced row stays in the digest.
     DigestKeepsOldRow,
-    /// The log is cut though a peer still needs it.
+    /// The log is truncated while a peer still needs it.
     CutLogEarly,
-    /// What has expired is decided by the node's own clock, however wrong it is.
+    /// Expiration uses the local clock, no matter how skewed it is.
     TrustOwnClock,
-    /// What the receiver wants again counts as acknowledged: the watermark moves over a gap.
+    /// A rewind request counts as an acknowledgment, so the watermark advances past a gap.
     RewindAcknowledges,
-    /// A session's token is not waited for.
+    /// Requests do not wait for their session token.
     IgnoreSession,
-    /// A token covers what the table shows, where entries stand a moment later than in reads.
+    /// Session tokens are built from the in-memory table, which briefly lags behind the rows
+    /// visible to reads.
     TokenFromTable,
-    /// A clock promise names the present time, and takes no heed of commits that are on their way to the disk.
+    /// The closed timestamp is the current time, ignoring commits that are still being written.
     PromiseTooMuch,
-    /// `global_quorum` writes are answered before any other region has them.
+    /// `global_quorum` writes are acknowledged before any other region has them.
     AnswerBeforeMajority,
-    /// `global_quorum` reads ask no other region.
+    /// `global_quorum` reads do not query other regions.
     ReadAlone,
-    /// What a region has is always called fresh.
+    /// A region always reports its data as fresh.
     UnderstateStaleness,
     /// Every region serves `strong`.
     StrongAnywhere,
-    /// A new home starts before it has what the old one has written.
+    /// A new home region starts serving before it has the previous home region's writes.
     StartUnprepared,
-    /// An old home says what the new one needs while it still finishes what it has begun.
+    /// The previous home region reports its final version vectors while it still has writes in
+    /// flight.
     HandOverAtOnce,
-    /// The leader of a partition takes its own rows' word that its region is the home, and does not ask the configuration's leader.
+    /// A partition leader checks the home region against its local rows instead of querying the
+    /// leader of the configuration partition.
     LookAtOwnRows,
-    /// The operations of a batch become commits of their own.
+    /// Each operation of a batch is committed separately.
     SplitBatch,
-    /// Of a batch that is refused, what comes before the refused operation stays.
+    /// A rejected batch keeps the operations that precede the rejected operation.
     KeepRefusedBatch,
     /// The outcome of a write with an idempotency key is not stored.
     ForgetIdempotency,
-    /// The region's state gets better at the first look that finds nothing.
+    /// The region's health improves at the first passing check, without a stabilization period.
     FlapHealth,
-    /// What has come since it was shown as missing stays shown.
+    /// Changes are still reported as missing after they have arrived.
     KeepMissing,
-    /// A partition that has failed is started again while what it had begun is on its way to the disk.
+    /// A failed partition is restarted while its disk writes are still in flight.
     RestartAtOnce,
     /// A node's votes are not stored: after a restart it votes again in the same term.
     ForgetVote,
-    /// Entries of a group are acknowledged before they are safe.
+    /// Raft entries are acknowledged before they are durable.
     AppendBeforeSync,
-    /// A snapshot of a partition comes without its vector.
+    /// A partition snapshot omits its version vector.
     SnapshotWithoutVector,
-    /// A leader answers reads without a lease, though another one may have been elected.
+    /// A leader serves reads without a lease, although another leader may have been elected.
     ReadWithoutLease,
-    /// A new leader takes writes before it has applied what those before it have agreed on.
+    /// A new leader accepts writes before applying the entries that earlier leaders committed.
     SkipBarrier,
-    /// Who is elected does not learn what its voters have promised, so that its stamps begin at its clock.
+    /// A new leader ignores its voters' closed timestamp floors, so its timestamps start from its
+    /// own clock.
     ForgetToldFloor,
-    /// Whoever is to vote votes at once, and learns afterwards.
+    /// A new member becomes a voter before it has caught up.
     VoteUnlearned,
-    /// The data folders of a node all begin the same incarnation, so that one whose disk was emptied votes again under its old name.
+    /// Every data directory of a node gets the same incarnation, so a wiped node votes again under
+    /// its old member ID.
     OneIncarnationOfAllDisks,
-    /// While voters are replaced, what the leader promises and its lease need the new ones only.
+    /// During joint consensus, closed timestamps and leases only require the new voters.
     PromiseByNewVoters,
-    /// A node that was removed goes on answering.
+    /// A removed node keeps serving requests.
     ServeRemoved,
-    /// A node gives up the copies that its own plan does not name, and asks nobody whether others still count on them.
+    /// A node drops the replicas that are not in its local plan, without checking whether other
+    /// nodes still rely on them.
     DropUnasked,
-    /// A node that has given a copy up votes as if it had never had one.
+    /// A node that has dropped a replica votes as if it had never held it.
     VoteAfterDropping,
-    /// Joining rows brings back what was removed here.
+    /// A resync resurrects data that was removed locally.
     JoinRemoved,
-    /// Joining rows removes what the other region has never seen.
+    /// A resync removes data that the source region has never observed.
     JoinUnseen,
-    /// A partition takes the vector of another region before it has its rows.
+    /// A partition adopts another region's version vector before it has the rows.
     VectorBeforeRows,
-    /// Rows are compared with those of others as if no change were on its way.
+    /// Row comparison between regions does not account for in-flight changes.
     CompareWithoutMask,
-    /// What was written for a repair counts as repaired, and is not read again.
+    /// Repaired rows are not read back for verification.
     RepairUnread,
-    /// A row does not say which chunks it refers to.
+    /// A row's chunk references are not recorded.
     ForgetReferences,
-    /// A chunk counts as stored when it is handed to the disk, not when it is safe.
+    /// A chunk counts as stored when submitted to the disk, before it is durable.
     AnswerBeforeChunk,
-    /// An upload does not pin its chunks until its row refers to them.
+    /// An upload leaves its chunks unpinned while no row references them yet.
     ForgetPins,
     /// A restarted node rejoins its Raft groups with the state on its disk.
     SkipRecovery,
@@ -129,7 +137,7 @@ pub enum Mutation {
 }
 
 impl Mutation {
-    /// All of them.
+    /// All mutations.
     pub const ALL: [Self; 61] = [
         Self::AnswerBeforeSync,
         Self::AcknowledgeOnArrival,
@@ -200,14 +208,15 @@ thread_local! {
     static ACTIVE: std::cell::Cell<Option<Mutation>> = const { std::cell::Cell::new(None) };
 }
 
-/// Whether a bug is switched on, for this thread: a simulated cluster runs on one.
+/// Returns whether `mutation` is enabled on this thread. A simulated cluster runs on a single
+/// thread.
 #[cfg(feature = "simulation")]
 #[must_use]
 pub fn is_on(mutation: Mutation) -> bool {
     ACTIVE.get() == Some(mutation)
 }
 
-/// Whether a bug is switched on: never, in this build.
+/// Always returns `false`, because mutations only exist in simulation builds.
 #[cfg(not(feature = "simulation"))]
 #[must_use]
 #[inline(always)]
@@ -215,7 +224,7 @@ pub fn is_on(_mutation: Mutation) -> bool {
     false
 }
 
-/// Switches one bug on for this thread, or all off.
+/// Enables one mutation on this thread, or disables all mutations if `None`.
 #[cfg(feature = "simulation")]
 pub fn switch(mutation: Option<Mutation>) {
     ACTIVE.set(mutation);

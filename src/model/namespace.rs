@@ -1,4 +1,4 @@
-//! How a namespace is configured, and what an operator wants to be different.
+//! Namespace configuration and requests to change it.
 
 use std::sync::Arc;
 
@@ -12,37 +12,37 @@ use crate::model::rate_limit::RateLimit;
 use crate::model::usage::Quota;
 use crate::model::vector::VersionVector;
 
-/// A home region takes over from another.
+/// State of a handover from one home region to another.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Takeover {
-    /// The one before.
+    /// The previous home region.
     pub from: RegionId,
-    /// What the one before had when it had stopped: the new one starts when it has that. None while it still finishes
-    /// what it has begun.
+    /// Final version vectors of the previous home region, which the new home region must reach
+    /// before it starts serving. `None` while the previous home region still has writes in flight.
     pub needs: Option<Vec<(PartitionId, VersionVector)>>,
 }
 
-/// What an operator wants to be different in a namespace's configuration. What is not given stays as it is.
+/// A partial update of a namespace's configuration. Fields that are `None` remain unchanged.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NamespaceChange {
-    /// See [`NamespaceConfiguration::conflict_policy`].
+    /// New value for [`NamespaceConfiguration::conflict_policy`].
     pub conflict_policy: Option<ConflictPolicy>,
-    /// See [`NamespaceConfiguration::home_region`]; `Some(None)` is for none.
+    /// New value for [`NamespaceConfiguration::home_region`]. `Some(None)` clears it.
     pub home_region: Option<Option<RegionId>>,
-    /// See [`NamespaceConfiguration::writes_at_home`].
+    /// New value for [`NamespaceConfiguration::writes_at_home`].
     pub writes_at_home: Option<bool>,
-    /// See [`NamespaceConfiguration::default_consistency`].
+    /// New value for [`NamespaceConfiguration::default_consistency`].
     pub default_consistency: Option<String>,
-    /// See [`Quota::records`]; `Some(None)` is for no limit.
+    /// New value for [`Quota::records`]. `Some(None)` removes the limit.
     pub quota_records: Option<Option<u64>>,
-    /// See [`Quota::bytes`]; `Some(None)` is for no limit.
+    /// New value for [`Quota::bytes`]. `Some(None)` removes the limit.
     pub quota_bytes: Option<Option<u64>>,
-    /// See [`NamespaceConfiguration::limit`]; `Some(None)` is for none.
+    /// New value for [`NamespaceConfiguration::limit`]. `Some(None)` removes the limit.
     pub limit: Option<Option<RateLimit>>,
-    /// See [`NamespaceConfiguration::bucket`]. In a box: other changes need no room for it.
+    /// Change to [`NamespaceConfiguration::bucket`]. Boxed to keep other changes small.
     pub bucket: Option<Box<BucketChange>>,
-    /// The home region is lost for good: move the home without it. What it had acknowledged at `strong` and not shipped
-    /// is not seen by the new one.
+    /// Forces a failover without the current home region, for use when it is permanently lost. The
+    /// new home region does not see `strong` writes that were acknowledged but not yet shipped.
     pub is_forced: bool,
     /// The new bucket's name must be unique among all tenants.
     pub claims_global_name: bool,
@@ -90,10 +90,10 @@ impl NamespaceChange {
         }
     }
 
-    /// A configuration with the change made.
+    /// Returns the configuration that results from applying this change to `current`.
     ///
     /// # Errors
-    /// [`BucketRefusal`].
+    /// Returns [`BucketRefusal`] if the bucket change is rejected.
     pub fn applied_to(
         &self,
         current: NamespaceConfiguration,
@@ -121,29 +121,31 @@ impl NamespaceChange {
     }
 }
 
-/// How a namespace is configured.
+/// The configuration of a namespace.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NamespaceConfiguration {
-    /// How concurrent register writes are resolved.
+    /// Policy for resolving concurrent register writes.
     pub conflict_policy: ConflictPolicy,
-    /// The region that serves `strong`; none by default.
+    /// The region that serves `strong` requests. `None` by default.
     pub home_region: Option<RegionId>,
-    /// Whether all writes are made by the home region, whatever their level.
+    /// Whether the home region executes all writes, regardless of their consistency level.
     pub writes_at_home: bool,
-    /// Its home region takes over, or has, from another.
+    /// The ongoing or completed handover from a previous home region.
     pub takeover: Option<Takeover>,
-    /// The level of requests that name none: `eventual`, `local_quorum`, `global_quorum` or `strong`.
+    /// Consistency level for requests that do not specify one: `eventual`, `local_quorum`,
+    /// `global_quorum` or `strong`.
     pub default_consistency: String,
-    /// How much it may take in each region.
+    /// Storage quota, enforced per region.
     pub quota: Quota,
-    /// How often all keys of a tenant together may ask each region; only of what stands for a whole tenant.
+    /// Per-region request rate limit shared by all access keys of a tenant. Only applies to
+    /// whole-tenant names.
     pub limit: Option<RateLimit>,
-    /// Set where it is a bucket. It has a home region then.
+    /// Bucket settings, if the namespace is a bucket. A bucket always has a home region.
     pub bucket: Option<Arc<Bucket>>,
 }
 
 impl NamespaceConfiguration {
-    /// About how many bytes it takes in the memory of each node.
+    /// Returns the approximate memory that the configuration uses on each node.
     #[must_use]
     pub fn size_bytes(&self) -> usize {
         let documents = self.bucket.iter().flat_map(|bucket| &bucket.documents);

@@ -1,15 +1,19 @@
-//! Objects: what a version of one says, where its bytes are, and how its rows are named.
+//! Object versions, the location of their data, and the sub-keys of their rows.
 //!
-//! | record | sub-key of a row | what it holds |
+//! | record | sub-key | contents |
 //! |---|---|---|
-//! | object | stamp (inverted, 16 hexadecimal digits), `-`, region | a version: newer ones come first |
-//! | | `null` | the version of a bucket that keeps none, behind all others |
-//! | | `tags/` and one of these | tags that were set after that version was written |
-//! | | the same and `/acl` | its access control list, if that was set later |
-//! | upload | its id, `/00000` | what the object will be: headers, metadata |
-//! | | its id, `/00001` to `/10000` | a part; where there is no `/00000` the upload has ended, and nobody needs it |
+//! | object | `TIMESTAMP-REGION` | a version |
+//! | | `null` | the version in an unversioned bucket |
+//! | | `tags/VERSION` | tags set after the version was written |
+//! | | `tags/VERSION/acl` | an ACL set after the version was written |
+//! | upload | `ID/00000` | headers and metadata of the future object |
+//! | | `ID/00001` to `ID/10000` | a part |
 //!
-//! The current version is the newest one; of equal stamps that of the region which comes first by name. A delete marker hides the object.
+//! The timestamp is inverted and written as 16 hexadecimal digits, so newer versions sort first and
+//! `null` sorts last. If an upload has no `/00000` row, it has ended and its parts are garbage.
+//!
+//! The newest version is the current one. On equal timestamps, the first region by name wins. A
+//! delete marker hides the object.
 
 use std::sync::Arc;
 
@@ -23,45 +27,45 @@ use crate::model::limits;
 use crate::model::record::Version;
 use crate::model::rows::Row;
 
-/// The id of the version of a bucket that keeps none.
+/// Version ID of objects in an unversioned bucket.
 pub const NULL_VERSION: &str = "null";
 
-/// What the access control list of a version is called, among its headers and in the row of one that was set later.
+/// Name under which a version's ACL is stored, both in its headers and in a separate ACL row.
 pub const ACL: &str = "x-amz-acl";
 
 /// Name under which a multipart upload stores its `x-amz-acl` header, for policy conditions.
 pub const CANNED_ACL: &str = "x-amz-canned-acl";
 
-/// Under what an object that was uploaded in parts keeps the id of that upload, among its headers.
+/// Name of the internal header that holds the ID of the multipart upload that created the object.
 pub const UPLOAD: &str = "x-amz-upload-id";
 
-/// About how many bytes a reference to a chunk or manifest takes in a row.
+/// Approximate encoded size of a chunk or manifest reference in a row.
 const REFERENCE_BYTES: usize = ChunkId::BYTES + 10;
 
-/// A chunk of an object.
+/// A reference to one chunk of an object.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ChunkRef {
     pub id: ChunkId,
-    /// Its bytes.
+    /// Length of the chunk in bytes.
     pub len: u32,
 }
 
-/// A chunk that names other chunks.
+/// A reference to a manifest, which is a chunk that lists other chunks.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ManifestRef {
     pub id: ChunkId,
-    /// The bytes of the object that it covers.
+    /// Number of object bytes that the manifest covers.
     pub len: u64,
 }
 
-/// Where the bytes of an object are. The order of the variants is persisted: append only.
+/// The location of an object's data. Variant order is persisted, so only append new variants.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ObjectBytes {
-    /// In the row.
+    /// The data is stored in the row.
     Inline(Bytes),
-    /// In these chunks, one after the other.
+    /// The data is the concatenation of these chunks.
     Chunks(Vec<ChunkRef>),
-    /// In the chunks that these name.
+    /// The data is in the chunks that these manifests list.
     Manifests(Vec<ManifestRef>),
 }
 
@@ -71,30 +75,33 @@ impl Default for ObjectBytes {
     }
 }
 
-/// A version of an object, the part of an upload, or what an upload will be. Pairs are names and values.
+/// An object version, an upload part, or the initial metadata of a multipart upload. All string
+/// pairs are `(name, value)`.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ObjectVersion {
-    /// It hides the object.
+    /// Whether this version is a delete marker, which hides the object.
     pub is_delete_marker: bool,
-    /// Bytes of the object.
+    /// Object size in bytes.
     pub size: u64,
-    /// Without quotes.
+    /// The entity tag, without quotes.
     pub etag: String,
-    /// `content-type`, `cache-control` and so on, as the client gave them; and what [`Self::shown_headers`] leaves out.
+    /// Client-supplied headers such as `content-type` and `cache-control`, plus the internal
+    /// entries that [`Self::shown_headers`] omits.
     pub headers: Vec<(String, String)>,
-    /// What the client has given as `x-amz-meta-*`, without that prefix.
+    /// User-defined `x-amz-meta-*` metadata, without that prefix.
     pub metadata: Vec<(String, String)>,
-    /// By algorithm; `type` says whether they are of the whole object, `parts` has those of its parts.
+    /// Checksums by algorithm. The `type` entry indicates whether they cover the full object, and
+    /// `parts` holds the per-part checksums.
     pub checksums: Vec<(String, String)>,
-    /// Of what was uploaded in parts.
+    /// Size of each part, for objects created by multipart upload.
     pub part_sizes: Vec<u64>,
-    /// As they were when it was written; see [`ObjectTags`].
+    /// Tags at the time of the write. Later updates are stored as [`ObjectTags`].
     pub tags: Vec<(String, String)>,
     pub bytes: ObjectBytes,
 }
 
 impl ObjectVersion {
-    /// Hides an object.
+    /// Creates a delete marker.
     #[must_use]
     pub fn delete_marker() -> Self {
         Self {
@@ -103,7 +110,8 @@ impl ObjectVersion {
         }
     }
 
-    /// The chunks that it names itself. Those that a manifest names are the business of who stores that.
+    /// Returns the chunks that this version references directly. Chunks listed in a manifest are
+    /// tracked when the manifest is stored.
     #[must_use]
     pub fn chunks(&self) -> Vec<ChunkId> {
         match &self.bytes {
@@ -124,7 +132,7 @@ impl ObjectVersion {
         self.etag.len() + pairs.into_iter().map(|pairs| pair_bytes(pairs)).sum::<usize>()
     }
 
-    /// About how many bytes it takes in a row.
+    /// Returns the approximate encoded size in a row.
     #[must_use]
     pub fn size_bytes(&self) -> usize {
         let bytes = match &self.bytes {
@@ -135,7 +143,8 @@ impl ObjectVersion {
         self.text_bytes() + pair_bytes(&self.checksums) + self.part_sizes.len() * 9 + bytes + 64
     }
 
-    /// What no surface lets through; none if nothing is wrong.
+    /// Describes the first size limit or consistency check that this version violates, or returns
+    /// `None` if it is valid. Every API rejects invalid versions.
     #[must_use]
     pub fn fault(&self) -> Option<&'static str> {
         let (size, is_bounded) = match &self.bytes {
@@ -147,7 +156,7 @@ impl ObjectVersion {
                 chunks.len() <= limits::OBJECT_CHUNKS_MAX,
             ),
             ObjectBytes::Manifests(manifests) => (
-                // Sums of a peer's numbers may be too large for any number.
+                // Lengths supplied by a peer could overflow the sum.
                 manifests
                     .iter()
                     .fold(0, |sum: u64, manifest| sum.saturating_add(manifest.len)),
@@ -170,22 +179,23 @@ impl ObjectVersion {
     }
 }
 
-/// About how many bytes pairs of texts take.
+/// Returns the approximate encoded size of name-value pairs.
 #[must_use]
 pub fn pair_bytes(pairs: &[(String, String)]) -> usize {
     let pairs = pairs.iter();
     pairs.map(|(name, value)| name.len() + value.len() + 2).sum()
 }
 
-/// Tags that were set after a version was written, or its [`ACL`].
+/// Tags or an [`ACL`] set after a version was written.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ObjectTags {
-    /// The stamp of that version. They count only while its row shows it: the `null` version may be another one by then.
+    /// Timestamp of the version that the tags belong to. They only apply while the version's row
+    /// has this timestamp, because the `null` version can be overwritten.
     pub of: Version,
     pub tags: Vec<(String, String)>,
 }
 
-/// What a row of an object holds. The order of the variants is persisted: append only.
+/// The value in an object row. Variant order is persisted, so only append new variants.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ObjectValue {
     Version(Arc<ObjectVersion>),
@@ -207,7 +217,7 @@ impl ObjectValue {
         }
     }
 
-    /// About how many bytes it takes in a row.
+    /// Returns the approximate encoded size in a row.
     #[must_use]
     pub fn size_bytes(&self) -> usize {
         match self {
@@ -218,11 +228,11 @@ impl ObjectValue {
     }
 }
 
-/// What a listing shows of a version.
+/// The fields of an object version that appear in listings.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ObjectSummary {
     pub id: SubKey,
-    /// When it was written, and where.
+    /// Timestamp and region of the write.
     pub version: Version,
     pub is_delete_marker: bool,
     pub size: u64,
@@ -230,7 +240,8 @@ pub struct ObjectSummary {
 }
 
 impl ObjectSummary {
-    /// What the row of an object shows; none if that is no version.
+    /// Summarizes the visible value of an object row. Returns `None` if that value is not a
+    /// version.
     #[must_use]
     pub fn of(id: &SubKey, row: &Row) -> Option<Self> {
         let Row::Object(row) = row else { return None };
@@ -245,7 +256,8 @@ impl ObjectSummary {
         })
     }
 
-    /// Among the versions of an object the least is the newest: it is the id, and of the `null` version the one that its stamp would have.
+    /// Returns a key that sorts an object's versions newest first. This is the version ID, or for
+    /// the `null` version the ID derived from its timestamp.
     #[must_use]
     pub fn order(&self) -> SubKey {
         match self.id.as_str() {
@@ -260,14 +272,14 @@ impl ObjectSummary {
     }
 }
 
-/// The id of the version that a change with this stamp writes.
+/// Returns the object version ID for a write with the given timestamp and region.
 #[must_use]
 pub fn version_id(version: Version) -> SubKey {
     let id = format!("{:016x}-{}", !version.hlc.0, version.region);
     SubKey::new(&id).expect("a timestamp and a region name fit in a sub-key")
 }
 
-/// The stamp that the id of a version tells; none of the `null` version.
+/// Decodes the timestamp and region from a version ID. Returns `None` for the `null` version.
 #[must_use]
 pub fn stamp_of(id: &SubKey) -> Option<Version> {
     let inverted: Version = id.as_str().parse().ok()?;
@@ -275,52 +287,55 @@ pub fn stamp_of(id: &SubKey) -> Option<Version> {
     Some(Version { hlc, ..inverted })
 }
 
-/// The id of a delete marker that hides this version, and none that was written later, be it in a region of which nobody here has heard yet.
+/// Returns the ID of a delete marker that hides `version` but no later version, including versions
+/// not yet replicated from other regions.
 #[must_use]
 pub fn marker_above(version: Version) -> SubKey {
     let hlc = version.hlc.plus(1);
     version_id(Version { hlc, ..version })
 }
 
-/// See [`NULL_VERSION`].
+/// Returns [`NULL_VERSION`] as a sub-key.
 #[must_use]
 pub fn null_version() -> SubKey {
     SubKey::new(NULL_VERSION).expect("the null version ID is a valid sub-key")
 }
 
-/// The id that a client names; none if no version can have it.
+/// Parses a client-supplied version ID. Returns `None` if it is malformed.
 #[must_use]
 pub fn parse_version_id(text: &str) -> Option<SubKey> {
-    // It is written as versions are, but for the inverted stamp.
+    // A version ID has the same syntax as a `Version`, with the timestamp inverted.
     let is_id = text == NULL_VERSION || text.parse::<Version>().is_ok();
     SubKey::new(text).ok().filter(|_| is_id)
 }
 
-/// Whether a row of an object holds a version, and no tags.
+/// Returns whether a sub-key identifies a version row rather than a tags or ACL row.
 #[must_use]
 pub fn is_version(part: &SubKey) -> bool {
     part.as_str() <= NULL_VERSION
 }
 
-/// The row of the tags of a version; none where its id is longer than any is.
+/// Returns the sub-key of a version's tags row, or `None` if `id` is too long.
 #[must_use]
 pub fn tags_of(id: &SubKey) -> Option<SubKey> {
     SubKey::new(&format!("tags/{id}")).ok()
 }
 
-/// The same of its access control list.
+/// Returns the sub-key of a version's ACL row, or `None` if `id` is too long.
 #[must_use]
 pub fn acl_of(id: &SubKey) -> Option<SubKey> {
     SubKey::new(&format!("tags/{id}/acl")).ok()
 }
 
-/// The row of a part of an upload, 0 for what the object will be; none where the id of the upload is too long.
+/// Returns the sub-key of an upload part, or `None` if the upload ID is too long. Part 0 holds the
+/// metadata of the future object.
 #[must_use]
 pub fn upload_part(upload: &str, number: u32) -> Option<SubKey> {
     SubKey::new(&format!("{upload}/{number:05}")).ok()
 }
 
-/// The upload and the number of a part; none of what [`upload_part`] has not made.
+/// Splits a sub-key from [`upload_part`] into upload ID and part number. Returns `None` if it is
+/// malformed.
 #[must_use]
 pub fn parse_upload_part(part: &SubKey) -> Option<(&str, u32)> {
     let (upload, number) = part.as_str().rsplit_once('/')?;
@@ -339,13 +354,14 @@ pub fn upload_bucket(upload: &str) -> Option<u64> {
     u64::from_str_radix(upload.get(28..44)?, 16).ok()
 }
 
-/// The region in which an upload was begun, and which keeps its records: the id ends with its name, behind the first `-`.
+/// Returns the region that initiated an upload and manages its records. The region name follows the
+/// first `-` in the upload ID.
 #[must_use]
 pub fn upload_region(upload: &str) -> Option<RegionId> {
     upload.split_once('-')?.1.parse().ok()
 }
 
-/// Behind all rows of an upload, which end in digits.
+/// Returns a sub-key that sorts after all rows of an upload, whose sub-keys end in digits.
 #[must_use]
 pub fn behind_upload(upload: &str) -> Option<SubKey> {
     SubKey::new(&format!("{upload}/~")).ok()

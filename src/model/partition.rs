@@ -1,8 +1,11 @@
-//! The state of one partition in one region: how far its log reaches and what it covers.
+//! The state of one partition in one region: its log range and the changes that it has applied.
 //!
-//! Invariants (numbers of docs/architecture.md): 1 the replica's own entry of `vector` is the last seq it has given
-//! out; 2 `applied_index` counts every entry whose changes are in the rows; 3 vectors never move back; 4 stamps of own
-//! commits grow.
+//! Invariants, numbered as in docs/architecture.md:
+//!
+//! 1. The local replica's entry in `vector` is the last sequence number that it issued.
+//! 2. `applied_index` covers every entry whose changes are in the rows.
+//! 3. Version vectors never regress.
+//! 4. Timestamps of local commits increase.
 
 use std::collections::BTreeMap;
 
@@ -16,40 +19,43 @@ use crate::model::placement::partition_of;
 use crate::model::record::RecordId;
 use crate::model::vector::{Dot, VersionVector};
 
-/// Persisted with every batch of rows.
+/// The replication state of a partition. Persisted with every batch of rows.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PartitionState {
     pub partition: PartitionId,
     /// The last log entry whose changes are in the rows.
     pub applied_index: LogIndex,
-    /// The first log entry that is still kept; `applied_index + 1` if none is.
+    /// The first retained log entry, or `applied_index + 1` if the log is empty.
     pub first_index: LogIndex,
-    /// What was applied, of every replica. The causal context of every row.
+    /// Version vector of all applied changes. Serves as the causal context of every row.
     pub vector: VersionVector,
-    /// The highest stamp of any commit applied.
+    /// The highest timestamp of any applied commit.
     pub last_hlc: Hlc,
-    /// The highest stamp applied of each region: what session tokens are held against.
+    /// The highest applied timestamp from each region. Session tokens are checked against these.
     pub stamps: BTreeMap<RegionId, Hlc>,
-    /// Bytes of the log entries that are kept.
+    /// Total size of the retained log entries.
     pub log_bytes: u64,
-    /// Entries in the ledger that this partition has ever written.
+    /// Total number of conflict log entries that this partition has written.
     pub losers_written: u64,
 }
 
-/// A commit cannot follow what was applied. Only a peer that breaks the protocol causes it.
+/// A commit is inconsistent with the applied state. This only results from a protocol violation by
+/// a peer.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum CommitRefusal {
     #[error("commit {first} does not follow seq {applied}")]
     Gap { first: Dot, applied: Seq },
-    /// It was applied in part: a replica has used a seq twice, or cut its log in two ways.
+    /// Part of the commit was already applied. A replica reused a sequence number, or split its
+    /// changes into commits in two different ways.
     #[error(
         "commit {first}-{last_seq} overlaps the changes applied up to {applied}: a sequence \
          number was reused; re-admit {} as a new incarnation",
         .first.replica
     )]
     Overlap { first: Dot, last_seq: Seq, applied: Seq },
-    /// A peer sends changes of this very replica that this replica has not made: it has lost a part of its log, as after
-    /// a restore from a backup, and would use their seqs again (lesson 5).
+    /// A peer sent changes from the local replica that the local replica has no record of. It has
+    /// lost part of its log, for example in a restore from backup, and would reuse their sequence
+    /// numbers (lesson 5).
     #[error(
         "commit {first} originated in this region, but the local history ends at seq {applied}: \
          data was lost; re-admit {} as a new incarnation",
@@ -63,7 +69,7 @@ pub enum CommitRefusal {
         record: Box<RecordId>,
         home: PartitionId,
     },
-    /// It has seen what this partition has not.
+    /// The commit depends on changes that this partition has not applied.
     #[error("commit {first} depends on changes that have not been applied yet")]
     MissingDependencies { first: Dot },
 }
@@ -78,14 +84,14 @@ impl CommitRefusal {
     }
 }
 
-/// How a commit relates to what was applied.
+/// The position of an incoming commit relative to the applied changes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Delivery {
     Duplicate,
     Next,
-    /// Something must come first.
+    /// A preceding commit or a dependency must be applied first.
     Early,
-    /// Part of it was applied: see [`CommitRefusal::Overlap`].
+    /// Part of the commit was already applied. See [`CommitRefusal::Overlap`].
     Overlapping,
 }
 
@@ -103,8 +109,8 @@ impl PartitionState {
         }
     }
 
-    /// Whether a commit that a peer has sent for this partition may be taken in at all. To be asked before anything
-    /// of it is persisted: the stored log is believed.
+    /// Validates a commit that a peer sent for this partition. Must be called before the commit is
+    /// persisted, because the stored log is trusted.
     pub fn check_remote(
         &self,
         own: ReplicaId,
@@ -132,14 +138,15 @@ impl PartitionState {
         Ok(())
     }
 
-    /// Takes note that `commit` is applied as the next log entry of `size_bytes`. One that is refused changes nothing.
+    /// Records `commit` as the next applied log entry, with a size of `size_bytes`. A rejected
+    /// commit leaves the state unchanged.
     pub fn advance(&mut self, commit: &Commit, size_bytes: u64) -> Result<LogIndex, CommitRefusal> {
         let (origin, first) = (commit.origin, commit.stamped(0).dot);
         let applied = self.vector.get(&origin);
         if first.seq > applied + 1 && !mutation::is_on(Mutation::SkipGap) {
             return Err(CommitRefusal::Gap { first, applied });
         }
-        // `<=`: the first seq itself was applied before.
+        // `<=`: the first sequence number has already been applied.
         if first.seq <= applied && !mutation::is_on(Mutation::ApplyTwice) {
             return Err(CommitRefusal::overlap(&self.vector, commit));
         }
@@ -155,14 +162,15 @@ impl PartitionState {
         Ok(self.applied_index)
     }
 
-    /// Takes note that all rows of another region were joined into those here. The log does not hold what came so.
+    /// Merges the state of a source region after all its rows were merged by a resync. The merged
+    /// changes are not in the local log.
     pub fn join(&mut self, source: &Self) {
         self.vector.merge(&source.vector);
         self.last_hlc = self.last_hlc.max(source.last_hlc);
         for (region, theirs) in &source.stamps {
             let stamp = self.stamps.entry(*region).or_default();
             *stamp = (*stamp).max(*theirs);
-            // Else this region might promise what its clock does not keep.
+            // Otherwise this region could close a timestamp that its clock has not passed.
             self.last_hlc = self.last_hlc.max(*theirs);
         }
     }
@@ -172,10 +180,10 @@ impl PartitionState {
     }
 }
 
-/// How `commit` relates to what `vector` covers.
+/// Classifies `commit` relative to the changes that `vector` covers.
 pub fn delivery(vector: &VersionVector, commit: &Commit) -> Delivery {
     let applied = vector.get(&commit.origin);
-    // `<=`: all its seqs were applied.
+    // `<=`: all of the commit's sequence numbers have been applied.
     if commit.last_seq() <= applied {
         if mutation::is_on(Mutation::ApplyTwice) {
             return Delivery::Next;

@@ -1,4 +1,5 @@
-//! A set of partitions, small enough to be copied: requests carry one. And those that a request is about.
+//! A partition bitset that is small enough to copy into requests, and the partition scope of a
+//! request.
 
 use serde::{Deserialize, Serialize};
 
@@ -8,7 +9,7 @@ use crate::model::limits;
 const WORD_BITS: usize = u64::BITS as usize;
 const WORDS: usize = limits::PARTITIONS_MAX as usize / WORD_BITS;
 
-/// Some of the partitions of a cluster.
+/// A set of partitions, stored as a fixed-size bitset.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Serialize, Deserialize)]
 pub struct PartitionSet([u64; WORDS]);
 
@@ -19,32 +20,31 @@ impl PartitionSet {
         count.ids().collect()
     }
 
-    /// Adds one.
+    /// Adds a partition.
     ///
     /// # Panics
-    /// When no cluster has it.
+    /// Panics if the ID is not below the maximum partition count.
     pub fn insert(&mut self, partition: PartitionId) {
         let (word, bit) = place(partition);
         self.0[word] |= bit;
     }
 
-    /// Takes one out.
+    /// Removes a partition.
     ///
     /// # Panics
-    /// When no cluster has it.
+    /// Panics if the ID is not below the maximum partition count.
     pub fn remove(&mut self, partition: PartitionId) {
         let (word, bit) = place(partition);
         self.0[word] &= !bit;
     }
 
-    /// Whether it is among them.
     #[must_use]
     pub fn contains(&self, partition: PartitionId) -> bool {
         let (word, bit) = place(partition);
         self.0.get(word).is_some_and(|word| word & bit != 0)
     }
 
-    /// In order.
+    /// Iterates over the partitions in ascending order.
     pub fn iter(&self) -> impl Iterator<Item = PartitionId> + use<> {
         let set = *self;
         (0..limits::PARTITIONS_MAX)
@@ -52,25 +52,23 @@ impl PartitionSet {
             .filter(move |partition| set.contains(*partition))
     }
 
-    /// Whether there is none.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.0.iter().all(|word| *word == 0)
     }
 
-    /// How many there are.
     #[must_use]
     pub fn len(&self) -> usize {
         self.0.iter().map(|word| word.count_ones() as usize).sum()
     }
 
-    /// Those that are in both.
+    /// Returns the partitions that are in both sets.
     #[must_use]
     pub fn and(&self, other: &Self) -> Self {
         Self(std::array::from_fn(|word| self.0[word] & other.0[word]))
     }
 
-    /// Those that are not in the other.
+    /// Returns the partitions that are in `self` but not in `other`.
     #[must_use]
     pub fn without(&self, other: &Self) -> Self {
         Self(std::array::from_fn(|word| self.0[word] & !other.0[word]))
@@ -85,19 +83,19 @@ impl FromIterator<PartitionId> for PartitionSet {
     }
 }
 
-/// The partitions that a request is about.
+/// The partitions that a request accesses.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum PartitionScope {
-    /// That of one record.
+    /// The partition of a single record.
     Partition(PartitionId),
-    /// All: listings are about any key.
+    /// All partitions, as needed by a listing.
     All,
-    /// Some: the part of a listing that another node of the region asks for.
+    /// The partitions that another node in the region requested as part of a listing.
     These(PartitionSet),
 }
 
 impl PartitionScope {
-    /// Whether a partition is one of them.
+    /// Returns whether `partition` is in this scope.
     #[must_use]
     pub fn includes(self, partition: PartitionId) -> bool {
         match self {
@@ -107,10 +105,10 @@ impl PartitionScope {
         }
     }
 
-    /// The partition of a record.
+    /// Returns the partition of a single-record scope.
     ///
     /// # Panics
-    /// Of a listing, which is about several.
+    /// Panics if this is the scope of a listing.
     #[must_use]
     pub fn only(self) -> PartitionId {
         match self {
@@ -119,7 +117,8 @@ impl PartitionScope {
         }
     }
 
-    /// Those of them that a cluster of so many has, in order.
+    /// Iterates in ascending order over the scope's partitions in a cluster with `count`
+    /// partitions.
     pub fn partitions(self, count: PartitionCount) -> impl Iterator<Item = PartitionId> {
         let numbers = match self {
             Self::Partition(only) => only.0..only.0 + 1,

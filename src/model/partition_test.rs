@@ -1,4 +1,4 @@
-//! How commits stand to a partition, and which ones it refuses.
+//! Tests how a partition classifies, applies and rejects commits.
 
 use super::*;
 use crate::model::change::Delta;
@@ -20,7 +20,7 @@ fn commit(origin: &str, first_seq: Seq, changes: usize, deps: &[(&str, Seq)]) ->
     }
 }
 
-/// Where the record of [`commit`] belongs; the golden test of placement pins it.
+/// Partition of the record that [`commit`] changes. Pinned by the golden placement test.
 const HOME: PartitionId = PartitionId(33);
 
 fn state(entries: &[(&str, Seq)]) -> PartitionState {

@@ -1,8 +1,9 @@
-//! Links that an operator has paused or resumed, as the nodes of a region tell each other.
+//! Operator decisions to pause or resume links, gossiped between the nodes of a region.
 //!
-//! Each node keeps all decisions, also those to resume; of two about one region the later counts. A decision has a greater stamp
-//! than all that the node knows of which it was asked, so an operator who sees a pause undoes it, whatever the clocks say; of two that
-//! have not heard of each other the later by the clocks of the nodes counts, everywhere the same.
+//! Each node keeps the latest decision per peer region, including resumes, as a last-writer-wins
+//! register. A new decision has a greater timestamp than any known to the deciding node, so an
+//! operator who sees a pause can undo it despite clock skew. Concurrent decisions are ordered by
+//! wall time, with the same result on every node.
 
 use std::collections::BTreeMap;
 
@@ -11,30 +12,30 @@ use serde::{Deserialize, Serialize};
 use crate::model::hlc::WallTime;
 use crate::model::ids::{NodeId, RegionId};
 
-/// When something was decided, and where.
+/// The time and origin of a pause or resume decision.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct PauseStamp {
-    /// By the clock of the node that was asked, or greater.
+    /// Wall time on the deciding node, advanced past the previous decision if necessary.
     pub at: WallTime,
-    /// That node: two nodes never give the same stamp.
+    /// The deciding node, which breaks ties between equal times.
     pub node: NodeId,
 }
 
-/// What an operator has decided about the links to a region.
+/// An operator's decision to pause or resume the links to a region.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LinkPause {
-    /// Nothing is sent there or taken from there.
+    /// Whether traffic to and from the region is suspended.
     pub is_paused: bool,
-    /// Which decision it is.
+    /// Orders this decision relative to other decisions.
     pub stamp: PauseStamp,
 }
 
-/// All decisions that a node knows of, by region.
+/// The latest known pause or resume decision for each region.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct LinkPauses(BTreeMap<RegionId, LinkPause>);
 
 impl LinkPauses {
-    /// What was stored.
+    /// Restores the persisted decisions.
     #[must_use]
     pub fn new(known: BTreeMap<RegionId, LinkPause>) -> Self {
         Self(known)
@@ -46,13 +47,13 @@ impl LinkPauses {
         self.0.get(region).is_some_and(|pause| pause.is_paused)
     }
 
-    /// All that is known.
+    /// Returns the latest decision for every region that has one.
     #[must_use]
     pub fn all(&self) -> Vec<(RegionId, LinkPause)> {
         self.0.iter().map(|(region, pause)| (*region, *pause)).collect()
     }
 
-    /// An operator decides, on this node: the decision, which is taken in.
+    /// Records a decision that an operator made on this node, and returns it.
     pub fn decide(&mut self, region: RegionId, is_paused: bool, now: WallTime, own: NodeId) -> LinkPause {
         let known = self.0.get(&region).map(|pause| pause.stamp.at);
         let after = known.map_or(now, |known| now.max(WallTime::from_micros(known.as_micros() + 1)));
@@ -62,12 +63,13 @@ impl LinkPauses {
         pause
     }
 
-    /// Takes in what another node tells; false when nothing is new in it.
+    /// Merges a decision received from another node. Returns whether it was newer than the known
+    /// decision.
     pub fn take(&mut self, region: RegionId, told: LinkPause) -> bool {
         let is_new = self
             .0
             .get(&region)
-            // `<`: the same decision may be told many times.
+            // `<`: the same decision can be received repeatedly.
             .is_none_or(|known| known.stamp < told.stamp);
         if is_new {
             self.0.insert(region, told);
@@ -101,7 +103,7 @@ mod tests {
         assert!(behind.take(eu(), pause) && behind.is_paused(&eu()));
         let resumed = behind.decide(eu(), false, at(20), node(2));
         assert!(ahead.take(eu(), resumed) && !ahead.is_paused(&eu()));
-        // The pause, told again, changes nothing.
+        // Receiving the old pause again has no effect.
         assert!(!ahead.take(eu(), pause) && !ahead.is_paused(&eu()));
     }
 
@@ -111,7 +113,7 @@ mod tests {
     }
 
     proptest! {
-        /// Decisions on any nodes, and exchanges between any two, in any order; then all have told all.
+        /// Interleaves arbitrary decisions and pairwise exchanges, then runs a full exchange.
         #[test]
         fn whatever_was_decided_where_all_nodes_end_with_the_same(
             steps in prop::collection::vec((0_usize..3, 0_usize..3, any::<bool>(), 0_u64..100), 0..40),

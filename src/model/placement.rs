@@ -1,19 +1,19 @@
-//! Which partition a record belongs to. Fixed for ever: the golden tests pin it.
+//! Maps records to partitions. The mapping must never change, and golden tests pin it.
 
 use std::cell::RefCell;
 
 use crate::model::ids::{Key, Namespace, PartitionCount, PartitionId};
 
-/// Keeps these hashes apart from every other use of BLAKE3.
+/// BLAKE3 domain separation context for partition hashes.
 const CONTEXT: &str = "atoll 2026 partition placement v1";
 
 thread_local! {
-    /// Making a hasher costs more than hashing a key.
+    /// Reused because creating a hasher costs more than hashing a key.
     static HASHER: RefCell<blake3::Hasher> = RefCell::new(blake3::Hasher::new_derive_key(CONTEXT));
 }
 
-/// The part of a key that is hashed: what stands between the first `{` and the next `}`, if that is not empty
-/// (the Redis Cluster rule), else the whole key.
+/// Returns the part of a key that determines its partition. As in Redis Cluster, this is the hash
+/// tag between the first `{` and the next `}` if it is not empty, and otherwise the whole key.
 #[must_use]
 pub fn hashed_part(key: &str) -> &str {
     let Some(open) = key.find('{') else { return key };
@@ -25,17 +25,19 @@ pub fn hashed_part(key: &str) -> &str {
     }
 }
 
-/// Whether two keys are in one group, which a batch may write: they are in one partition however many there are.
+/// Returns whether two keys have the same hashed part. Such keys share a partition for any
+/// partition count, so one batch may write both.
 #[must_use]
 pub fn are_together(one: &Key, other: &Key) -> bool {
     hashed_part(one.as_str()) == hashed_part(other.as_str())
 }
 
-/// Where the store's own records are, whatever their keys: the partition of which every node of a region has a copy, since all of
-/// them need to know how namespaces are configured.
+/// The partition that holds all system records, regardless of key. Every node in a region has a
+/// replica of it, because all nodes need the namespace configurations.
 pub const SYSTEM_PARTITION: PartitionId = PartitionId(0);
 
-/// The partition of a record; its type plays no part, so all types of one key are together.
+/// Returns the partition of a record. The record type is not hashed, so records of all types with
+/// the same key are colocated.
 #[must_use]
 pub fn partition_of(namespace: &Namespace, key: &Key, count: PartitionCount) -> PartitionId {
     if namespace.is_system() {
@@ -50,7 +52,8 @@ pub fn partition_of(namespace: &Namespace, key: &Key, count: PartitionCount) -> 
         hasher.finalize()
     });
     let [low, high, ..] = *hash.as_bytes();
-    // The count is a power of two and at most 2^10, so two bytes and a mask are an even split.
+    // The count is a power of two and at most 2^10, so masking two bytes gives a uniform
+    // distribution.
     PartitionId(u16::from_le_bytes([low, high]) & (count.get() - 1))
 }
 

@@ -1,6 +1,7 @@
-//! Who takes part in the agreement inside a region, and the places of what they agree on (decision 0018).
+//! Node IDs, terms and log indexes for Raft within a region (decision 0018).
 //!
-//! Numbers and names only: the rules of raft are openraft's, in `raft/`.
+//! This module only defines identifiers. The protocol is implemented by openraft and integrated in
+//! `raft/`.
 
 use std::fmt;
 
@@ -9,25 +10,25 @@ use serde::{Deserialize, Serialize};
 use crate::model::agreement::MemberId;
 use crate::model::ids::{Incarnation, NodeId};
 
-/// A member of raft groups, as openraft needs it: with a default. That is nobody, the least of all ids: what a group that never
-/// voted has voted for.
+/// A member ID with the default value that openraft requires. The default identifies no member,
+/// sorts before all other IDs, and is the initial vote of a group.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Serialize, Deserialize)]
 pub struct RaftNodeId(Option<MemberId>);
 
 impl RaftNodeId {
-    /// The id of a node whose data folder is in this incarnation.
+    /// Creates the ID of a node whose data directory has the given incarnation.
     #[must_use]
     pub fn new(node: NodeId, incarnation: Incarnation) -> Self {
         Self(Some(MemberId { node, incarnation }))
     }
 
-    /// The member; none of nobody.
+    /// Returns the member, or `None` for the default ID.
     #[must_use]
     pub fn member(&self) -> Option<MemberId> {
         self.0
     }
 
-    /// The node's name; none of nobody.
+    /// Returns the node name, or `None` for the default ID.
     #[must_use]
     pub fn node(&self) -> Option<NodeId> {
         self.0.map(|member| member.node)
@@ -41,7 +42,7 @@ impl From<MemberId> for RaftNodeId {
 }
 
 impl fmt::Display for RaftNodeId {
-    /// Name and incarnation: `n1@1790000000`.
+    /// Formats the ID as node and incarnation, for example `n1@1790000000`.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match &self.0 {
             Some(member) => fmt::Display::fmt(member, f),
@@ -79,13 +80,14 @@ impl Term {
     }
 }
 
-/// Position of an entry in a group's raft log; counts from 0 without gaps. Not that in the partition log, which keeps
-/// commits for longer (see [`LogIndex`](crate::model::ids::LogIndex)).
+/// Index of an entry in a group's Raft log. Starts at 0 and has no gaps. Distinct from the
+/// [`LogIndex`](crate::model::ids::LogIndex) of the partition log, which retains commits for
+/// longer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Serialize, Deserialize)]
 pub struct RaftIndex(pub u64);
 
 impl RaftIndex {
-    /// Behind all entries: no entry has it, so that every entry has an index after it.
+    /// Exclusive upper bound of all indexes. No entry uses it, so every entry has a next index.
     pub const END: Self = Self(u64::MAX);
 }
 

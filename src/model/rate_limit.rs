@@ -1,4 +1,5 @@
-//! How often somebody may ask: a token bucket, of which one moment says everything (GCRA, the generic cell rate algorithm of ITU-T I.371).
+//! Request rate limiting with a token bucket whose state is a single timestamp (GCRA, the generic
+//! cell rate algorithm of ITU-T I.371).
 
 use std::num::{NonZeroU32, NonZeroU64};
 use std::time::Duration;
@@ -9,17 +10,18 @@ use crate::model::tick::Tick;
 
 const SECOND_NANOS: u64 = 1_000_000_000;
 
-/// How often somebody may ask a region.
+/// A per-region request rate limit.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RateLimit {
-    /// Requests for each second.
+    /// Sustained requests per second.
     rate: NonZeroU32,
-    /// Requests that may come at once after a pause.
+    /// Number of requests allowed at once after an idle period.
     burst: NonZeroU32,
 }
 
 impl RateLimit {
-    /// None for a rate of 0, which is no limit. A burst of 0 is as many as may come in a second.
+    /// Creates a limit, or returns `None` (unlimited) if `rate` is 0. A `burst` of 0 defaults to
+    /// `rate`.
     #[must_use]
     pub fn new(rate: u32, burst: u32) -> Option<Self> {
         let rate = NonZeroU32::new(rate)?;
@@ -29,19 +31,19 @@ impl RateLimit {
         })
     }
 
-    /// Requests for each second.
+    /// Returns the sustained number of requests per second.
     #[must_use]
     pub fn rate(self) -> u32 {
         self.rate.get()
     }
 
-    /// Requests that may come at once after a pause.
+    /// Returns the number of requests allowed at once after an idle period.
     #[must_use]
     pub fn burst(self) -> u32 {
         self.burst.get()
     }
 
-    /// What both allow. None allows everything.
+    /// Combines two limits by taking the lower rate and the lower burst. `None` means unlimited.
     #[must_use]
     pub fn stricter(one: Option<Self>, other: Option<Self>) -> Option<Self> {
         match (one, other) {
@@ -53,25 +55,31 @@ impl RateLimit {
         }
     }
 
-    /// Takes a token for a request that has come `now`, at one of `nodes` that share the limit. `full_at` says when the bucket is full again, in
-    /// nanoseconds of the same clock, and is 0 at first. Gives what that is from now on and, where no token was left, how long until there is one.
+    /// Takes a token for a request that arrives at `now` on one of `nodes` nodes that share the
+    /// limit.
+    ///
+    /// `full_at` is the time at which the bucket is full again, in nanoseconds on the same clock,
+    /// and is initially 0. Returns the new `full_at` and, if no token was available, the time until
+    /// the next token.
     #[must_use]
     pub fn take(self, full_at: u64, now: Tick, nodes: u64) -> (u64, Option<Duration>) {
         let rate = NonZeroU64::from(self.rate);
-        // Until the next token. Microseconds would be too coarse: at 300 000 a second they would make it a tenth more.
+        // Nanoseconds per token. Rounding to microseconds would allow 10% too much at 300,000
+        // requests per second.
         let interval = SECOND_NANOS.saturating_mul(nodes.max(1)) / rate;
-        // Until an empty bucket is full. One token always fits, however small the share of a burst.
+        // Time to refill an empty bucket. The bucket holds at least one token, however small this
+        // node's share of the burst.
         let whole = (SECOND_NANOS * u64::from(self.burst.get()) / rate).max(interval);
         take_token(full_at, now, interval, whole)
     }
 }
 
-/// As [`RateLimit::take`], from a bucket that gets a token each `interval`, and is full again when it has got some for the `whole` of a time. Both in
-/// nanoseconds.
+/// Takes a token from a bucket that gains one token every `interval` and refills completely in
+/// `whole`, both in nanoseconds. `full_at` and the result are as in [`RateLimit::take`].
 #[must_use]
 pub fn take_token(full_at: u64, now: Tick, interval: u64, whole: u64) -> (u64, Option<Duration>) {
     let now = now.as_micros().saturating_mul(1000);
-    // `min`: none is emptier than empty, also if the clock was set back or the limit was another one.
+    // Cap the deficit at an empty bucket, in case the clock moved back or the limit changed.
     let missing = full_at.saturating_sub(now).min(whole);
     let next = missing.saturating_add(interval);
     // `<=`: the last token may be taken.
@@ -102,7 +110,8 @@ mod tests {
     }
 
     impl Bucket {
-        /// How many milliseconds somebody has to wait who asks at a time; 0 if he may go on.
+        /// Sends a request at `at_ms`. Returns the wait in milliseconds, or 0 if the request is
+        /// admitted.
         fn ask(&mut self, at_ms: u64) -> u128 {
             let now = Tick::from_millis(at_ms);
             let (full_at, wait) = self.limit.take(self.full_at, now, self.nodes);
@@ -110,7 +119,7 @@ mod tests {
             wait.map_or(0, |wait| wait.as_millis())
         }
 
-        /// How many requests pass at a time.
+        /// Sends requests at `at_ms` until one is rejected, and returns the number admitted.
         fn pass(&mut self, at_ms: u64) -> usize {
             (0..10_000).take_while(|_| self.ask(at_ms) == 0).count()
         }
@@ -129,7 +138,7 @@ mod tests {
     fn a_burst_passes_and_what_is_more_is_told_how_long_to_wait() {
         let mut bucket = bucket(10, 5);
         assert_eq!(bucket.pass(0), 5);
-        // What was refused has taken nothing.
+        // Rejected requests consume no tokens.
         assert_eq!((bucket.ask(0), bucket.ask(30), bucket.ask(99)), (100, 70, 1));
         assert_eq!((bucket.ask(100), bucket.ask(100)), (0, 100));
         assert_eq!(bucket.pass(350), 2);
@@ -142,11 +151,11 @@ mod tests {
         let mut bucket = bucket(10, 5);
         assert_eq!(bucket.pass(hour), 5);
         assert!((0..100).all(|_| bucket.ask(hour) == 100));
-        // Back.
+        // The clock jumps backward.
         assert_eq!((bucket.ask(0), bucket.ask(100)), (100, 0));
-        // Far ahead.
+        // The clock jumps far forward.
         assert_eq!(bucket.pass(1000 * hour), 5);
-        // The same where an empty bucket would have taken much longer to fill.
+        // The wait also stays short after replacing a limit with a much longer refill time.
         let mut changed = Bucket {
             limit: RateLimit::new(1, 1000).unwrap(),
             ..bucket

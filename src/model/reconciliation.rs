@@ -1,8 +1,9 @@
-//! Rows that differ between copies of a partition which have the same changes, and which of them are right. Copies are those of all
-//! regions, or those of the nodes of one; `Id` names them.
+//! Resolves rows that differ between replicas of a partition that have applied the same changes.
+//! The replicas, identified by `Id`, are either all regions or the nodes of one region.
 //!
-//! Rows are a function of the changes (invariant 16), so only a fault of a machine or of Atoll makes them differ. What most copies
-//! have is right. Two have no majority: there a person says whose rows are.
+//! Rows are a function of the applied changes (invariant 16), so only a hardware fault or a bug
+//! makes them differ. The majority value wins. With two replicas there is no majority, and an
+//! operator must choose the replica to trust.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -11,25 +12,26 @@ use bytes::Bytes;
 use crate::model::digest::RowHasher;
 use crate::model::repair::{EncodedRows, RowRepair};
 
-/// What another copy has of the rows that are compared.
+/// Another replica's version of the rows being compared.
 #[derive(Debug, Clone)]
 pub struct OtherRows<Id> {
     pub id: Id,
     pub rows: EncodedRows,
-    /// Keys of rows for which one of both copies has a change that the other lacks: they may differ.
+    /// Keys of rows with a change that only one of the two replicas has applied. These rows may
+    /// legitimately differ.
     pub changed: BTreeSet<Bytes>,
 }
 
-/// What comes of a comparison.
+/// The result of comparing replicas.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Reconciliation<Id> {
-    /// What takes the place of own rows.
+    /// Repairs to apply to the local rows.
     pub adopted: Vec<RowRepair>,
-    /// Keys of rows of which nobody can tell who is right.
+    /// Keys of rows whose correct value could not be determined.
     pub undecided: Vec<Bytes>,
-    /// Copies that have other rows than this one will have.
+    /// Replicas that differ from the local replica after the repairs.
     pub differing: BTreeSet<Id>,
-    /// Copies that have the same.
+    /// Replicas that match the local replica after the repairs.
     pub agreeing: BTreeSet<Id>,
 }
 
@@ -44,8 +46,9 @@ impl<Id> Default for Reconciliation<Id> {
     }
 }
 
-/// Compares the same part of a partition with `others`, which are those that are heard of so many `copies`. `trusted` is the one whose
-/// rows are right by an operator's word.
+/// Compares local rows with the same part of the partition on the reachable replicas in `others`.
+/// `copies` is the total number of replicas. `trusted` is the replica that an operator has declared
+/// authoritative, if any.
 #[must_use]
 pub fn reconcile<Id: Copy + Ord>(
     own: Id,
@@ -91,7 +94,8 @@ pub fn reconcile<Id: Copy + Ord>(
 
 type Vote<'a, Id> = (Id, Option<&'a Bytes>);
 
-/// One of those that have what more than half of all copies have, those that are not heard included.
+/// Returns a vote whose value is held by a majority of all replicas. Unreachable replicas count
+/// toward the total.
 fn majority<'a, 'b, Id>(votes: &'b [Vote<'a, Id>], copies: usize) -> Option<&'b Vote<'a, Id>> {
     let mut counts: BTreeMap<Option<&Bytes>, usize> = BTreeMap::new();
     for (_, row) in votes {
@@ -127,7 +131,7 @@ mod tests {
         }
     }
 
-    /// Keys with the rows that they get.
+    /// Returns each repaired key with its new value.
     fn adopted(found: &Reconciliation<RegionId>) -> Vec<(&[u8], Option<&[u8]>)> {
         let adopted = found.adopted.iter();
         adopted

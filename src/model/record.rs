@@ -1,4 +1,4 @@
-//! Records and the rows they are made of: what is addressed, before what it holds.
+//! Identifiers for records, their rows and their versions.
 
 use std::fmt;
 
@@ -9,19 +9,15 @@ use crate::model::ids::{Key, Namespace, RegionId, SubKey};
 
 pub use crate::model::rows::RecordType;
 
-/// The name of a record.
+/// Identifies a record by namespace, type and key.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct RecordId {
-    /// Its namespace.
     pub namespace: Namespace,
-    /// Its type.
     pub record_type: RecordType,
-    /// Its key.
     pub key: Key,
 }
 
 impl RecordId {
-    /// Names a record.
     #[must_use]
     pub fn new(namespace: Namespace, record_type: RecordType, key: Key) -> Self {
         Self {
@@ -31,7 +27,7 @@ impl RecordId {
         }
     }
 
-    /// The record's only row, of a register or counter.
+    /// Returns the ID of the single row of a register or counter.
     #[must_use]
     pub fn row(self) -> RowId {
         RowId {
@@ -40,7 +36,7 @@ impl RecordId {
         }
     }
 
-    /// The row of one member or field.
+    /// Returns the ID of the row for one set member or map field.
     #[must_use]
     pub fn sub_row(self, sub_key: SubKey) -> RowId {
         RowId {
@@ -51,27 +47,27 @@ impl RecordId {
 }
 
 impl fmt::Display for RecordId {
-    /// Type, namespace and key: `object photos/cat.jpg`.
+    /// Formats the ID as type, namespace and key, for example `object photos/cat.jpg`.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{} {}/{}", self.record_type.name(), self.namespace, self.key)
     }
 }
 
-/// The name of a row: a register, a counter, one member of a set or one field of a map.
+/// Identifies a row, such as a register, a counter, a set member or a map field.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct RowId {
-    /// The record it belongs to.
     pub record: RecordId,
-    /// Member or field; none for registers and counters.
+    /// The member or field. `None` for registers and counters.
     pub sub_key: Option<SubKey>,
 }
 
-/// A version as clients see it: total order by stamp, then region; sortable as text.
+/// A client-visible version, totally ordered by timestamp and then by region. Its text form sorts
+/// in the same order.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Version {
-    /// When, in hybrid time.
+    /// HLC timestamp of the write.
     pub hlc: Hlc,
-    /// Where it was written.
+    /// The region that performed the write.
     pub region: RegionId,
 }
 
@@ -87,7 +83,7 @@ impl fmt::Debug for Version {
     }
 }
 
-/// A text is not a version.
+/// A malformed version string.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{0:?} is not a version: use a value returned in Atoll-Version or ETag")]
 pub struct VersionError(String);

@@ -1,9 +1,9 @@
-//! Rows that are not what their partition's digest says, and what makes them right again.
+//! Repair of rows that do not match their partition's digest.
 //!
-//! A leaf of the digest is the sum of its rows' hashes, and moves with every change (Bellare and Micciancio 1997). A row that has
-//! changed in any other way leaves a difference between the sum and the rows, which stays the same whatever is written meanwhile. So the
-//! rows of another region are the right ones when they make up for just that difference: no majority has to be asked, and two regions
-//! are enough.
+//! Each digest leaf is the sum of its row hashes and is updated with every change (Bellare and
+//! Micciancio 1997). Corruption leaves a difference between the stored sum and the sum of the rows,
+//! and later writes do not alter that difference. Another region's rows are therefore correct if
+//! they account for exactly this difference. No majority is needed, so two regions are enough.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -18,10 +18,11 @@ use crate::model::limits;
 /// Encoded rows by their encoded keys.
 pub type EncodedRows = BTreeMap<Bytes, Bytes>;
 
-/// Encoded keys and rows by their hashes, cut to 64 bits.
+/// Encoded keys and rows, indexed by 64-bit row hash.
 pub type RowsByHash = BTreeMap<u64, (Bytes, Bytes)>;
 
-/// What another region is told to be here when rows are compared: as much as a frame holds. It sends what is beyond, equal or not.
+/// Indexes the local rows whose hashes are sent to another region for comparison, up to the number
+/// that fits in a frame. The peer returns any further rows even if they are identical.
 #[must_use]
 pub fn known_rows(rows: &EncodedRows) -> RowsByHash {
     let hasher = RowHasher::default();
@@ -29,43 +30,47 @@ pub fn known_rows(rows: &EncodedRows) -> RowsByHash {
     rows.iter().take(limits::KNOWN_ROWS_MAX).map(by_hash).collect()
 }
 
-/// Which rows of a partition another region gets.
+/// Selects the rows of a partition to send to another region.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct WantedRows {
-    /// Those in these leaves of its digest; all, if none is named.
+    /// The digest leaves to include. An empty set selects all leaves.
     pub leaves: BTreeSet<LeafId>,
-    /// Hashes, cut to 64 bits, of what it has there: it is told which of these rows the source does not have, and gets all others.
+    /// 64-bit hashes of the requester's rows in these leaves. The source reports the hashes that it
+    /// does not have, and sends only rows that are not listed.
     pub known: BTreeSet<u64>,
 }
 
-/// A leaf whose sum is not that of its rows.
+/// A digest leaf whose stored sum does not match its rows.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Damage {
     pub leaf: LeafId,
-    /// What the rows lack of the sum.
+    /// The stored sum minus the sum of the row hashes.
     pub missing: DigestSum,
 }
 
-/// What makes a leaf right again.
+/// The repair for a corrupt leaf.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Repair {
     Rows(Vec<RowRepair>),
-    /// Its rows are right: the sum must lose what they lack. A damaged row was written anew before it was found.
+    /// The rows are correct, so the difference is subtracted from the stored sum. This happens when
+    /// a corrupt row was overwritten before detection.
     Sum(Damage),
 }
 
-/// A row and what takes its place.
+/// A conditional replacement of one row.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RowRepair {
     pub key: Bytes,
-    /// The hash of what was found; none where there was no row. A row that has changed since is left alone.
+    /// Hash of the row at detection time, or `None` if it was absent. The repair is skipped if the
+    /// row has changed since.
     pub found: Option<DigestSum>,
-    /// The row that belongs there; none if there shall be none.
+    /// The correct value, or `None` to delete the row.
     pub row: Option<Bytes>,
 }
 
-/// What makes a leaf right, given its rows here and in another region; none when these do not tell, as when the leaf is being written
-/// to. Both may have rows of other leaves.
+/// Computes the repair for a leaf from the local rows and another region's rows. Both inputs may
+/// include rows of other leaves. Returns `None` if the comparison is inconclusive, for example
+/// because of concurrent writes.
 pub fn repair(damage: Damage, own: &EncodedRows, theirs: &EncodedRows) -> Option<Repair> {
     let hasher = RowHasher::default();
     let hash = |key: &Bytes, row: Option<&Bytes>| row.map(|row| hasher.row(key, row));
@@ -81,7 +86,8 @@ pub fn repair(damage: Damage, own: &EncodedRows, theirs: &EncodedRows) -> Option
         sum(theirs).wrapping_sub(sum(own))
     };
     let all = keys.iter().map(|key| brings(key)).fold(0, u128::wrapping_add);
-    // Others differ because the regions have not applied the same changes yet.
+    // Some rows may differ only because of replication lag, so fall back to a single row that
+    // explains the difference.
     let damaged = match all == damage.missing.0 {
         true => keys,
         false => vec![*keys.iter().find(|key| brings(key) == damage.missing.0)?],
@@ -94,46 +100,49 @@ pub fn repair(damage: Damage, own: &EncodedRows, theirs: &EncodedRows) -> Option
     Some(Repair::Rows(rows.collect()))
 }
 
-/// What came of comparing a partition with other regions.
+/// Unresolved differences found by comparing a partition with other regions.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Undecided {
     pub rows: usize,
     pub regions: BTreeSet<RegionId>,
 }
 
-/// How far a node is with reading all its rows.
+/// Progress and findings of a node's scrub.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct ScrubProgress {
     pub ended_at: Option<WallTime>,
     pub rows: u64,
     pub repaired: u64,
-    /// How many leaves of each partition could not be made right when they were read last.
+    /// Number of leaves per partition that the last scrub could not repair.
     pub damaged: BTreeMap<PartitionId, usize>,
-    /// Partitions that could not be read to their end the last time, and why.
+    /// Partitions that the last scrub could not read completely, with the error.
     pub unread: BTreeMap<PartitionId, String>,
-    /// Rows that differ between regions, where nobody can tell which are right.
+    /// Rows that differ between regions and whose correct value is unknown.
     pub undecided: BTreeMap<PartitionId, Undecided>,
-    /// Nodes of this region whose copy of a partition could not be compared with this one the last time: they were away, or far behind or ahead.
+    /// Nodes in this region whose replica the last scrub could not compare, because they were
+    /// unreachable or too far behind or ahead.
     pub nodes_not_compared: BTreeMap<PartitionId, Vec<NodeId>>,
-    /// The same of other regions, for the partitions that this node leads.
+    /// Regions that the last scrub could not compare, for the partitions that this node leads.
     pub regions_not_compared: BTreeMap<PartitionId, Vec<RegionId>>,
-    /// Of these another node has other rows, or has refused those of this one, or they were not read: they are scrubbed soon.
+    /// Partitions to scrub soon, because another node has different rows or rejected the local
+    /// rows, or because they were not read.
     pub doubted: BTreeSet<PartitionId>,
-    /// The region whose rows are right where regions differ, by an operator's word, until the rounds under way have ended.
+    /// The region that an operator has declared authoritative, until the expedited rounds finish.
     pub trusted: Option<RegionId>,
-    /// Rounds that nobody wants to wait for.
+    /// Number of remaining rounds to run without pauses.
     hurried: u8,
 }
 
 impl ScrubProgress {
-    /// The round under way and another one take no pauses. Where regions differ, the rows of `trusted` are right, if it is given.
+    /// Runs the current round and the next round without pauses. If `trusted` is set, that region's
+    /// rows win wherever regions differ.
     pub fn hurry(&mut self, trusted: Option<RegionId>) {
         self.hurried = 2;
-        // Who only wants to know does not stop what an operator has begun.
+        // A plain scrub request must not cancel a repair that an operator started.
         self.trusted = trusted.or(self.trusted);
     }
 
-    /// Whether there is to be a pause before the next partition.
+    /// Returns whether the pause before the next partition is skipped.
     pub fn is_hurried(&self) -> bool {
         self.hurried > 0
     }
@@ -146,7 +155,7 @@ impl ScrubProgress {
         self.repaired += leaves as u64;
     }
 
-    /// So many leaves of a partition are damaged still.
+    /// Records the number of leaves in a partition that are still corrupt.
     pub fn note_damaged(&mut self, partition: PartitionId, leaves: usize) {
         match leaves {
             0 => drop(self.damaged.remove(&partition)),
@@ -154,7 +163,8 @@ impl ScrubProgress {
         }
     }
 
-    /// A partition was compared with these regions. What differed from others stays as it was found.
+    /// Records a comparison with the regions in `with`. An earlier difference is only cleared if
+    /// all of its regions were compared.
     pub fn note_compared(&mut self, partition: PartitionId, with: &BTreeSet<RegionId>, found: Undecided) {
         if found.rows > 0 {
             self.undecided.insert(partition, found);
@@ -178,7 +188,7 @@ impl ScrubProgress {
 mod tests {
     use super::*;
 
-    /// Keys of one leaf, whichever it is.
+    /// Returns an arbitrary leaf and three keys that belong to it.
     fn keys() -> (LeafId, [Bytes; 3]) {
         let hasher = RowHasher::default();
         let mut of_leaf: BTreeMap<u16, Vec<Bytes>> = BTreeMap::new();
@@ -206,7 +216,7 @@ mod tests {
         sums.fold(0, u128::wrapping_add)
     }
 
-    /// That of a leaf whose sum is still that of the rows before they were damaged.
+    /// Returns the corruption of a leaf whose stored sum still matches the original rows.
     fn damage(leaf: LeafId, right: &EncodedRows, found: &EncodedRows) -> Damage {
         let missing = DigestSum(sum(right).wrapping_sub(sum(found)));
         Damage { leaf, missing }
@@ -245,7 +255,7 @@ mod tests {
             panic!("one row accounts for the difference");
         };
         assert_eq!((repairs.len(), &repairs[0].key), (1, &a));
-        // Where the right row has been written anew elsewhere nothing proves what it was.
+        // If the other region has overwritten the row, its correct value cannot be verified.
         let ahead = rows(&[(&a, "newer"), (&b, "2")]);
         assert_eq!(repair(damage(leaf, &right, &found), &found, &ahead), None);
     }

@@ -1,5 +1,5 @@
-//! What clients and operators ask, and what they are told: the vocabulary between the protocols, the coordinators of all nodes and the
-//! partitions.
+//! Client and operator requests and their results. These types are shared by the protocol front
+//! ends, the coordinators and the partitions.
 
 mod write;
 
@@ -24,40 +24,40 @@ use crate::model::trace::TraceContext;
 pub use crate::model::rows::Operation;
 pub use write::{Applied, BatchRefusal, Precondition, Transaction, WriteEffect, WriteRefusal, WriteRequest};
 
-/// What somebody wants of a region, in any protocol. Another node that is to answer gets it as it is.
+/// A protocol-independent request to a region. The same type is used to forward it to another node.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Request {
-    /// The namespace; the store's own for what is about none.
+    /// Target namespace, or the system namespace if the request does not target one.
     pub namespace: Namespace,
-    /// What to do.
     pub action: Action,
-    /// What it may rely on; none leaves it to the namespace.
+    /// Consistency level. `None` uses the namespace's default.
     pub consistency: Option<Consistency>,
-    /// What the client has seen.
+    /// Changes that the client has already observed.
     pub session: SessionToken,
-    /// A region that has what the session has seen may answer instead.
+    /// Whether the request may be forwarded to a region that has caught up with the session.
     pub may_answer_elsewhere: bool,
-    /// The region that alone has the records, such as those of an upload; none where each has them. It is not sent: who is asked answers.
+    /// The only region that stores the records, as for a multipart upload. `None` for replicated
+    /// records. Not serialized, because the receiver of a forwarded request serves it.
     #[serde(skip)]
     pub region: Option<RegionId>,
-    /// How old what is read may be; none for any age.
+    /// Maximum staleness of a read. `None` means unbounded.
     pub staleness_max: Option<Duration>,
-    /// How long the client waits.
     pub timeout: Duration,
-    /// Who has passed it on.
+    /// The region and node that forwarded the request, if any.
     pub origin: Origin,
-    /// The span that follows it, if one does.
+    /// Trace context, if the request is traced.
     pub trace: Option<TraceContext>,
-    /// A region that has trouble refuses it first.
+    /// Whether a degraded region sheds this request first.
     pub is_low_priority: bool,
-    /// Who wants it.
+    /// Identity of the caller.
     pub principal: Principal,
-    /// What policies can look at; none where their key has none, and nobody asks one of a bucket.
+    /// Attributes for policy evaluation. `None` if the access key has no policy and no bucket
+    /// policy is evaluated.
     pub context: Option<Box<RequestContext>>,
 }
 
 impl Request {
-    /// A request that waits for nothing that clients have seen.
+    /// Creates an internal request with eventual consistency and an empty session token.
     pub fn new(namespace: Namespace, action: Action) -> Self {
         Self {
             namespace,
@@ -76,7 +76,7 @@ impl Request {
         }
     }
 
-    /// The same so much later: less time is left.
+    /// Returns a copy with the timeout reduced, and expiration times postponed, by `waited`.
     pub fn after(&self, waited: Duration) -> Self {
         let mut later = self.clone();
         later.timeout = self.timeout.saturating_sub(waited);
@@ -86,17 +86,18 @@ impl Request {
         later
     }
 
-    /// Whether it writes records.
+    /// Returns whether the request writes records.
     pub fn is_write(&self) -> bool {
         matches!(self.action, Action::Write(_))
     }
 
-    /// Whether it changes nothing.
+    /// Returns whether the request is read-only.
     pub fn is_read(&self) -> bool {
         matches!(self.action, Action::Get(_) | Action::Read(_))
     }
 
-    /// Whether it is about records, of which a client may have seen more than is here; not about what operators ask.
+    /// Returns whether the request accesses records, for which the client's session may be ahead of
+    /// this region. Returns `false` for administrative requests.
     pub fn is_of_records(&self) -> bool {
         match &self.action {
             Action::Write(_) | Action::Get(_) => true,
@@ -110,7 +111,8 @@ impl Request {
         }
     }
 
-    /// What whoever asks must be allowed, by role and by policy: of a write for each of its records.
+    /// Returns the permissions that the caller's role and policies must grant. A write requires one
+    /// per record.
     pub fn needs(&self) -> impl Iterator<Item = Asked<'_>> {
         let read = match &self.action {
             Action::Write(_) => None,
@@ -144,7 +146,8 @@ impl Request {
                 };
                 Some(Asked::of(self.as_asked(permission), query.bucket(), key))
             }
-            // All of them: whoever has asked shows his client those that it may look at.
+            // Lists all namespaces. The caller filters the result to the namespaces that its client
+            // may access.
             Action::Read(Query::Namespaces(None)) => Some(Asked {
                 permission: Permission::GetNamespace,
                 resource: Resource::Tenant,
@@ -171,7 +174,8 @@ impl Request {
         read.into_iter().chain(writes)
     }
 
-    /// What S3 was asked for says more exactly what it is. It may not take less of a role: another node can say anything.
+    /// Returns the more specific S3 permission from the request context, or else `own`. The context
+    /// may come from another node and is not trusted to lower the required role.
     fn as_asked(&self, own: Permission) -> Permission {
         let asked = self.context.as_ref().and_then(|context| context.permission);
         asked.filter(|asked| asked.role() >= own.role()).unwrap_or(own)
@@ -217,49 +221,46 @@ impl Request {
     }
 }
 
-/// What a request does.
+/// The operation that a request performs.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Action {
-    /// Makes writes, all or none.
+    /// Applies writes atomically.
     Write(Transaction),
     /// Reads a register, a counter, a flag, a member of a set or a field of a map.
     Get(RowId),
-    /// Reads something else.
+    /// Runs a query other than a single-row read.
     Read(Query),
-    /// Changes how the namespace is configured; with an idempotency key where the client may send it again.
+    /// Changes the namespace's configuration. The idempotency key makes retries safe.
     Configure(NamespaceChange, Option<Idempotency>),
 }
 
-/// What is read, besides single rows.
+/// A read other than a single-row lookup.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Query {
     /// The members of a set or the fields of a map.
     Parts(RecordId, PageRequest),
-    /// The keys of one type.
+    /// The keys of one record type.
     Keys {
-        /// The namespace.
         namespace: Namespace,
-        /// The type.
         record_type: RecordType,
-        /// Only keys that begin with this.
+        /// Restricts the listing to keys with this prefix.
         prefix: String,
-        /// Which of them.
         page: PageRequest,
     },
-    /// How a namespace is configured.
+    /// The configuration of a namespace.
     Configuration(Namespace),
-    /// Which namespaces there are, and how much they take; only this one, if one is named.
+    /// All namespaces, or only the given namespace, with their storage usage.
     Namespaces(Option<Namespace>),
-    /// The conflict ledger.
+    /// The conflict log.
     Conflicts {
-        /// Only of this namespace, or of all that it stands for.
+        /// Restricts the listing to the namespaces that this name covers.
         namespace: Option<Namespace>,
-        /// Only from this key on, as it is stored.
+        /// Storage key at which the listing starts, inclusive.
         from: Bytes,
-        /// At most so many entries.
+        /// Maximum number of entries to return.
         limit: usize,
     },
-    /// The digests of partitions, and what they cover.
+    /// Partition digests and the version vectors they cover.
     Digests,
     /// Objects of a bucket.
     Objects(ObjectQuery),
@@ -272,22 +273,23 @@ pub enum Query {
     },
 }
 
-/// Which part of a listing is asked for.
+/// Pagination parameters of a listing.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PageRequest {
-    /// Only what comes after this, in byte order.
+    /// Exclusive start position, in byte order.
     pub after: Option<String>,
-    /// At most so many entries.
+    /// Maximum number of entries to return.
     pub limit: usize,
 }
 
-/// Where a request that was passed on comes from.
+/// Source of a forwarded request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct Origin {
-    /// The region that has passed it on to this one: it goes to no other region.
+    /// Region that forwarded the request. If set, the request is not forwarded to another region.
     pub region: Option<RegionId>,
-    /// The node of this region that has passed it on to this one: it goes to no other node.
+    /// Node in this region that forwarded the request. If set, the request is not forwarded to
+    /// another node.
     pub node: Option<NodeId>,
-    /// Of a listing: only what is in these partitions.
+    /// Restricts a listing to these partitions.
     pub part: Option<PartitionSet>,
 }

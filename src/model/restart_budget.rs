@@ -1,19 +1,19 @@
-//! How often what fails is started again: what fails at once each time would fail for ever.
+//! Limits how often a failing component is restarted, to prevent an endless crash loop.
 
 use std::collections::VecDeque;
 
 use crate::model::limits;
 use crate::model::tick::Tick;
 
-/// What to do after a failure.
+/// Action to take after a failure.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum AfterFailure {
     Restart,
-    /// It has failed so many times within the window: leave it stopped.
+    /// Leave the component stopped. Contains the number of failures within the window.
     Stop(usize),
 }
 
-/// The failures of one part within the last [`limits::PARTITION_FAILURES_WINDOW_MS`].
+/// Failures of one component within the last [`limits::PARTITION_FAILURES_WINDOW_MS`].
 #[derive(Debug, Clone, Default)]
 pub struct RestartBudget(VecDeque<Tick>);
 
@@ -24,7 +24,7 @@ impl RestartBudget {
         while self.0.front().is_some_and(is_old) {
             self.0.pop_front();
         }
-        // `>`: as many as the limit are forgiven.
+        // The limit is inclusive.
         if self.0.len() > limits::PARTITION_FAILURES_MAX {
             AfterFailure::Stop(self.0.len())
         } else {
@@ -44,9 +44,9 @@ mod tests {
         for millis in 0..5 {
             assert_eq!(budget.failed(at(millis)), AfterFailure::Restart);
         }
-        // The first is a minute old, which still counts.
+        // The first failure is exactly one minute old and still counts.
         assert_eq!(budget.failed(at(60_000)), AfterFailure::Stop(6));
-        // The second is still there, and the third.
+        // The second and third failures are still within the window.
         assert_eq!(budget.failed(at(60_001)), AfterFailure::Stop(6));
         assert_eq!(budget.failed(at(60_010)), AfterFailure::Restart);
         assert_eq!(budget.failed(at(60_020)), AfterFailure::Restart);

@@ -1,4 +1,5 @@
-//! Values for tests: replicas and members in their first incarnation, what they have made, and the key of a client.
+//! Test fixtures: replica and member IDs in their first incarnation, dots, version vectors and
+//! access keys.
 
 use crate::model::access::{AccessKey, Grant, KeySecret};
 use crate::model::agreement::MemberId;

@@ -1,6 +1,8 @@
-//! What clients may rely on: the levels, and session tokens, which say what a client has seen, as the highest stamp of each region. A
-//! region answers a token once it has applied everything with such stamps, so that the client never goes back in time
-//! (session guarantees: Terry et al., 1994).
+//! Consistency levels and session tokens.
+//!
+//! A session token records the highest timestamp that a client has observed from each region. A
+//! region serves the request only after applying all changes up to those timestamps, so the client
+//! never reads older state (session guarantees, Terry et al., 1994).
 
 use std::collections::BTreeMap;
 
@@ -9,16 +11,16 @@ use serde::{Deserialize, Serialize};
 use crate::model::hlc::Hlc;
 use crate::model::ids::RegionId;
 
-/// What a request may rely on (docs/consistency.md).
+/// Consistency level of a request (docs/consistency.md).
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Consistency {
-    /// This node's applied state; writes are committed in the region.
+    /// Reads use this node's applied state. Writes are committed within the region.
     Eventual,
     /// Linearizable within the region.
     LocalQuorum,
-    /// A majority of all regions.
+    /// Requires a majority of all regions.
     GlobalQuorum,
-    /// By the namespace's home region.
+    /// Served by the namespace's home region.
     Strong,
 }
 
@@ -31,7 +33,7 @@ impl Consistency {
         Self::Strong,
     ];
 
-    /// The name in headers and configurations.
+    /// Returns the name used in headers and configuration.
     #[must_use]
     pub const fn name(self) -> &'static str {
         match self {
@@ -42,55 +44,55 @@ impl Consistency {
         }
     }
 
-    /// The level of a name.
+    /// Returns the level with the given name.
     #[must_use]
     pub fn parse(name: &str) -> Option<Self> {
         Self::ALL.into_iter().find(|level| level.name() == name)
     }
 
-    /// The valid names, for errors.
+    /// Returns the valid names as a comma-separated list for error messages.
     #[must_use]
     pub fn names() -> String {
         Self::ALL.map(Self::name).join(", ")
     }
 }
 
-/// What a client has seen: region → the highest stamp. Absent regions: nothing.
+/// The highest timestamp that a client has observed from each region. Regions with no observed
+/// changes are omitted.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct SessionToken(BTreeMap<RegionId, Hlc>);
 
 impl SessionToken {
-    /// Takes note of a stamp.
+    /// Records a timestamp observed from `region`.
     pub fn note(&mut self, region: RegionId, stamp: Hlc) {
         let seen = self.0.entry(region).or_default();
         *seen = (*seen).max(stamp);
     }
 
-    /// Takes note of all that another token has seen.
+    /// Merges `other` by taking the maximum timestamp per region.
     pub fn merge(&mut self, other: &Self) {
         for (region, stamp) in &other.0 {
             self.note(*region, *stamp);
         }
     }
 
-    /// The highest stamp seen of a region; zero if none was.
+    /// Returns the highest timestamp observed from `region`, or zero if there is none.
     #[must_use]
     pub fn stamp(&self, region: RegionId) -> Hlc {
         self.0.get(&region).copied().unwrap_or_default()
     }
 
-    /// What was seen, by region.
+    /// Iterates over the regions and their highest observed timestamps.
     pub fn iter(&self) -> impl Iterator<Item = (RegionId, Hlc)> + '_ {
         self.0.iter().map(|(region, stamp)| (*region, *stamp))
     }
 
-    /// Whether nothing was seen.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
 
-    /// The highest stamp in it; none if nothing was seen.
+    /// Returns the highest timestamp across all regions, or `None` if the token is empty.
     #[must_use]
     pub fn highest(&self) -> Option<Hlc> {
         self.0.values().max().copied()

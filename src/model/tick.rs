@@ -1,50 +1,51 @@
-//! Time that only grows, for durations: timeouts, holds, silence. Never persisted, never sent, never compared with
-//! [`crate::model::hlc::WallTime`]: a physical clock that is set back must not hold anything up.
+//! Monotonic time for timeouts, backoff and failure detection. Ticks are never persisted, sent or
+//! compared with [`crate::model::hlc::WallTime`], so setting the wall clock back cannot stall a
+//! timer.
 
 use std::time::Duration;
 
-/// Microseconds since some fixed moment of this process.
+/// A monotonic instant, in microseconds since an arbitrary per-process epoch.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 pub struct Tick(u64);
 
 impl Tick {
-    /// From microseconds since the fixed moment.
+    /// Creates a tick from microseconds since the process epoch.
     #[must_use]
     pub const fn from_micros(micros: u64) -> Self {
         Self(micros)
     }
 
-    /// From milliseconds since the fixed moment.
+    /// Creates a tick from milliseconds since the process epoch.
     #[must_use]
     pub const fn from_millis(millis: u64) -> Self {
         Self(millis.saturating_mul(1000))
     }
 
-    /// Microseconds since the fixed moment.
+    /// Returns the microseconds since the process epoch.
     #[must_use]
     pub fn as_micros(self) -> u64 {
         self.0
     }
 
-    /// Milliseconds from `earlier` to this, 0 if it is not earlier.
+    /// Returns the milliseconds elapsed since `earlier`, saturating at 0.
     #[must_use]
     pub fn millis_since(self, earlier: Self) -> u64 {
         self.0.saturating_sub(earlier.0) / 1000
     }
 
-    /// This moment and so many milliseconds more.
+    /// Adds `millis` milliseconds, saturating on overflow.
     #[must_use]
     pub const fn plus_millis(self, millis: u64) -> Self {
         Self(self.0.saturating_add(millis.saturating_mul(1000)))
     }
 
-    /// So many milliseconds before this moment; the fixed moment at the earliest.
+    /// Subtracts `millis` milliseconds, saturating at the process epoch.
     #[must_use]
     pub const fn minus_millis(self, millis: u64) -> Self {
         Self(self.0.saturating_sub(millis.saturating_mul(1000)))
     }
 
-    /// This moment and `duration` more.
+    /// Adds `duration`, saturating on overflow.
     #[must_use]
     pub fn plus(self, duration: Duration) -> Self {
         Self(
@@ -53,7 +54,7 @@ impl Tick {
         )
     }
 
-    /// How long until this moment, seen from `now`; zero if it has passed.
+    /// Returns the time from `now` until this tick, or zero if the tick has passed.
     #[must_use]
     pub fn after(self, now: Self) -> Duration {
         Duration::from_micros(self.0.saturating_sub(now.0))

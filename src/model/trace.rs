@@ -1,38 +1,36 @@
-//! Which trace a request belongs to: the header `traceparent` of W3C Trace Context. It goes along with what the request sets in
-//! motion, for people to follow; nothing is decided by it, and no row or log entry holds it.
+//! The W3C Trace Context `traceparent` header. The context propagates with the work that a request
+//! causes. It is purely diagnostic and is never stored in a row or log entry.
 
 use std::fmt;
 use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
 
-/// Names a trace. Never 0.
+/// Identifies a trace. Never 0.
 #[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TraceId(pub u128);
 
-/// Names a span of a trace. Never 0.
+/// Identifies a span within a trace. Never 0.
 #[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SpanId(pub u64);
 
-/// A place in a trace: what begins there is a child of the span.
+/// Identifies the parent span for new spans in a trace.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TraceContext {
-    /// The trace.
     pub trace: TraceId,
-    /// The span.
     pub span: SpanId,
-    /// Whether spans of the trace are kept. What is not sampled costs nothing.
+    /// Whether the trace's spans are recorded. Unsampled traces add no overhead.
     pub is_sampled: bool,
 }
 
-/// A text that is no `traceparent`.
+/// Error returned when parsing an invalid `traceparent`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("invalid traceparent: use 00-TRACE-PARENT-FLAGS with 32, 16 and 2 lowercase hexadecimal digits")]
 pub struct TraceContextError;
 
-/// The flag that says that a trace is sampled.
+/// The `sampled` bit of the trace flags.
 const SAMPLED: u8 = 1;
-/// Characters of a `traceparent` of version 00; later ones may have more behind them.
+/// Length of a version 00 `traceparent`. Later versions may append fields.
 const LEN: usize = 55;
 
 impl fmt::Display for TraceId {
@@ -74,7 +72,7 @@ impl FromStr for TraceContext {
         let (head, rest) = text.split_at_checked(LEN).ok_or(TraceContextError)?;
         let is_whole = rest.is_empty() || (version > 0 && rest.starts_with('-'));
         let dashes = [2, 35, 52].map(|place| head.as_bytes()[place]);
-        // Version ff is forbidden for ever.
+        // The specification forbids version ff.
         if version == 0xff || !is_whole || dashes != [b'-'; 3] {
             return Err(TraceContextError);
         }
@@ -91,7 +89,8 @@ impl FromStr for TraceContext {
     }
 }
 
-/// Lower-case digits only: `from_str_radix` alone would take a sign and capitals.
+/// Parses lowercase hexadecimal digits. `from_str_radix` alone would also accept a sign and
+/// uppercase digits.
 fn hex(digits: Option<&str>) -> Result<u128, TraceContextError> {
     let digits = digits.ok_or(TraceContextError)?;
     let is_hex = digits

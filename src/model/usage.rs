@@ -1,8 +1,9 @@
-//! How much namespaces take, and how much they may take (decision 0038). The numbers follow the rows, change by change: nothing is ever counted
-//! by reading.
+//! Namespace usage accounting and quotas (decision 0038). Usage is updated incrementally with each
+//! change and never computed by scanning.
 //!
-//! Counted is what clients have written: keys, members, fields and values. What rows hold beside that is not, so that a value of the same
-//! length changes nothing, and neither does one that was deleted and is only remembered. Of objects all bytes count, wherever they are.
+//! Usage counts client data: keys, members, fields and values. Row metadata and tombstones are
+//! excluded, so overwriting a value with another of the same length leaves usage unchanged. Objects
+//! count at their full size, whether inline or in chunks.
 //!
 //! Everything else that a client can cause to be stored is limited in proportion to the byte quota:
 //! see [`allowance`] and [`ChunkBudget`] (decision 0049).
@@ -17,22 +18,25 @@ use crate::model::limits;
 use crate::model::record::RowId;
 use crate::model::rows::Row;
 
-/// How much a namespace takes, in some partitions or in a region.
+/// Storage used by a namespace in a set of partitions or in a region.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct Usage {
-    /// Those that are listed, and objects that a delete marker hides.
+    /// Number of listed records, plus objects hidden by a delete marker.
     pub records: u64,
-    /// Objects of other regions may claim any size: no number of them is too much for this, and all of it is gone when they are.
+    /// Size of the client data. Objects from other regions can claim any size, so this is wide
+    /// enough never to saturate, and deleting them restores the exact previous total.
     pub bytes: u128,
     /// [`Self::bytes`] plus tombstones, delete markers, metadata, tags and a fixed charge per row.
     pub footprint: u128,
 }
 
-/// Without those that take nothing, and without the store's own. What a tenant has together is in it as one more.
+/// Usage by namespace, with an additional entry for each tenant's total. Omits the system namespace
+/// and namespaces with zero usage.
 pub type NamespaceUsage = BTreeMap<Namespace, Usage>;
 
 impl Usage {
-    /// Never below nothing: a row that a fault of the disk has changed may go with more than it has come with.
+    /// Applies `growth`, saturating at zero. A row that was corrupted on disk can be larger when
+    /// removed than it was when added.
     #[must_use]
     pub fn after(self, growth: Growth) -> Self {
         Self {
@@ -71,7 +75,7 @@ impl Usage {
 }
 
 impl AddAssign for Usage {
-    /// Other nodes may have said any number.
+    /// Saturates, because other nodes can report arbitrary values.
     fn add_assign(&mut self, more: Self) {
         self.records = self.records.saturating_add(more.records);
         self.bytes = self.bytes.saturating_add(more.bytes);
@@ -79,7 +83,7 @@ impl AddAssign for Usage {
     }
 }
 
-/// By how much something has grown: less than 0 where it takes less.
+/// A signed change in usage.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Growth {
     pub records: i64,
@@ -88,7 +92,7 @@ pub struct Growth {
 }
 
 impl Growth {
-    /// Of a row that takes the place of another one.
+    /// Returns the growth from replacing the row `before` with `after`.
     #[must_use]
     pub fn of_row(id: &RowId, before: Option<&Row>, after: Option<&Row>) -> Self {
         let size = |row: Option<&Row>| i128::from(row.map_or(0, |row| row.size_bytes(id)));
@@ -100,7 +104,7 @@ impl Growth {
         }
     }
 
-    /// Of a record that was listed or not, and is now or is not.
+    /// Returns the growth from a record entering or leaving the listing index.
     #[must_use]
     pub fn of_record(was_listed: bool, is_listed: bool) -> Self {
         Self {
@@ -118,13 +122,13 @@ impl AddAssign for Growth {
     }
 }
 
-/// By how much namespaces grow with one entry.
+/// Per-namespace growth caused by one entry.
 #[derive(Debug, Default)]
 pub struct UsageChanges(BTreeMap<Namespace, Growth>);
 
 impl UsageChanges {
     pub fn note(&mut self, namespace: &Namespace, growth: Growth) {
-        // Most writes put a value in the place of one of the same length.
+        // Most writes replace a value with another of the same length.
         if growth == Growth::default() || namespace.is_system() {
             return;
         }
@@ -134,7 +138,8 @@ impl UsageChanges {
         }
     }
 
-    /// What namespaces take with them, of those that take another amount than before; one that takes nothing any more is among them.
+    /// Returns the new usage of each namespace whose usage changes, including any that drop to
+    /// zero.
     #[must_use]
     pub fn applied_to(self, before: &NamespaceUsage) -> NamespaceUsage {
         let changed = self.0.into_iter().filter_map(|(namespace, growth)| {
@@ -146,7 +151,7 @@ impl UsageChanges {
     }
 }
 
-/// How much a namespace may take in a region, or a tenant with all of its own; where nothing is said, as much as there is room for.
+/// Per-region storage limits of a namespace or a whole tenant. `None` means unlimited.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct Quota {
     pub records: Option<u64>,
@@ -154,7 +159,7 @@ pub struct Quota {
 }
 
 impl Quota {
-    /// How much of it is used, of records, bytes or overhead, whichever is most: 1 is all.
+    /// Returns the highest utilization among records, bytes and overhead, where 1.0 is the limit.
     #[must_use]
     pub fn used_ratio(self, usage: Usage) -> f64 {
         let ratio = |used: u128, allowed: Option<u64>| Some(used as f64 / allowed?.max(1) as f64);
@@ -202,17 +207,17 @@ impl ChunkBudget {
     }
 }
 
-/// Why nothing may be added to a namespace.
+/// Reason that a namespace may not grow.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum UsedUp {
-    /// The quota that it is for is used up.
+    /// The namespace or its tenant has reached its quota.
     #[error("{}", described(*.is_of_tenant, *.usage, *.quota))]
     Quota {
         is_of_tenant: bool,
         usage: Usage,
         quota: Quota,
     },
-    /// It has nothing in it, and would be one too many.
+    /// The namespace is empty and its tenant has reached the limit on non-empty namespaces.
     #[error(
         "the tenant has reached the limit of {} namespaces with data: nothing was changed; write \
          to one of those namespaces, or delete all data from one of them",
@@ -252,7 +257,8 @@ fn described(is_of_tenant: bool, usage: Usage, quota: Quota) -> String {
 }
 
 impl UsedUp {
-    /// Of the quota of a namespace, or of what stands for a whole tenant; none while it may grow.
+    /// Checks the quota of a namespace or whole tenant. Returns `None` if no limit has been
+    /// reached.
     #[must_use]
     pub fn new(namespace: &Namespace, usage: Usage, quota: Quota) -> Option<Self> {
         let used_up = Self::Quota {
@@ -268,13 +274,14 @@ impl UsedUp {
         used_up.forbids(any).then_some(used_up)
     }
 
-    /// Whether a write must not be made that adds so much. One that makes room, or takes as much as what was there, always may.
+    /// Returns whether a write with this growth must be rejected. Writes that do not increase usage
+    /// are always allowed.
     #[must_use]
     pub fn forbids(&self, growth: Growth) -> bool {
         let Self::Quota { usage, quota, .. } = self else {
             return growth.records > 0 || growth.footprint > 0;
         };
-        // `>=`: where all is taken, there is no room for more.
+        // Usage exactly at the limit already forbids growth.
         let is_used_up =
             |used: u128, allowed: Option<u64>| allowed.is_some_and(|allowed| used >= u128::from(allowed));
         (growth.records > 0 && is_used_up(usage.records.into(), quota.records))
@@ -410,7 +417,7 @@ mod tests {
         let grown = after(&before, Growth::of_row(&id, None, Some(&row)));
         assert_eq!(grown[&shop].bytes, 500 + 3 * u128::from(u64::MAX));
         assert_eq!(after(&grown, Growth::of_row(&id, Some(&row), None)), before);
-        // What other nodes say is added up, too.
+        // Summing usage reported by other nodes must not overflow either.
         let mut sum = Usage {
             records: u64::MAX,
             bytes: u128::MAX,

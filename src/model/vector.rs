@@ -1,7 +1,8 @@
-//! Dots and version vectors: `crdts::Dot` and `crdts::VClock` over [`ReplicaId`].
+//! Dots and version vectors, based on `crdts::Dot` and `crdts::VClock` over [`ReplicaId`].
 //!
-//! A partition's vector holds, for each replica, the highest seq up to which ALL of its changes were applied. It is
-//! the causal context of every row (design rule 2), so rows carry dots only.
+//! A partition's version vector holds, for each replica, the sequence number up to which all of its
+//! changes are applied. It is the causal context of every row (design rule 2), so rows store only
+//! dots.
 
 use std::fmt;
 
@@ -11,17 +12,15 @@ use serde::{Deserialize, Serialize};
 use crate::model::hlc::WallTime;
 use crate::model::ids::{Incarnation, RegionId, ReplicaId, Seq};
 
-/// Names one change: the `seq`-th of its replica in its partition.
+/// Identifies a change within a partition by its origin replica and sequence number.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Dot {
-    /// Who made the change.
     pub replica: ReplicaId,
-    /// Which of its changes.
     pub seq: Seq,
 }
 
 impl fmt::Display for Dot {
-    /// Replica and seq: `us-east@1790000000:12`.
+    /// Formats the dot as `replica:seq`, for example `us-east@1790000000:12`.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}:{}", self.replica, self.seq)
     }
@@ -33,40 +32,40 @@ impl fmt::Debug for Dot {
     }
 }
 
-/// Replica → highest contiguous seq. Absent replicas count as 0.
+/// Maps each replica to its highest contiguous sequence number. Absent replicas count as 0.
 #[derive(Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct VersionVector(VClock<ReplicaId>);
 
 impl VersionVector {
-    /// The vector of a partition that has applied nothing.
+    /// Creates an empty version vector.
     #[must_use]
     pub fn new() -> Self {
         Self::default()
     }
 
-    /// The highest contiguous seq of `replica`.
+    /// Returns the highest contiguous sequence number of `replica`.
     #[must_use]
     pub fn get(&self, replica: &ReplicaId) -> Seq {
         self.0.get(replica)
     }
 
-    /// Whether the change `dot` is among those applied.
+    /// Returns whether the vector includes the change `dot`.
     #[must_use]
     pub fn covers(&self, dot: &Dot) -> bool {
-        // `<=`: the seq itself was applied.
         dot.seq <= self.get(&dot.replica)
     }
 
-    /// Whether everything that `other` covers is covered.
+    /// Returns whether the vector includes every change in `other`.
     #[must_use]
     pub fn covers_all(&self, other: &Self) -> bool {
         other.iter().all(|dot| self.covers(&dot))
     }
 
-    /// Moves `replica` forward to `seq`.
+    /// Advances `replica` to `seq`.
     ///
     /// # Panics
-    /// When that would move it back: a partition's vector never does (invariant 3).
+    /// Panics if `seq` is below the current value, because a partition's version vector never
+    /// regresses (invariant 3).
     pub fn advance(&mut self, replica: ReplicaId, seq: Seq) {
         assert!(
             seq >= self.get(&replica),
@@ -81,18 +80,18 @@ impl VersionVector {
         self.0.merge(other.0.clone());
     }
 
-    /// Takes the minimum of each entry: what both cover.
+    /// Takes the minimum of each entry, leaving the changes that both vectors cover.
     pub fn intersect(&mut self, other: &Self) {
         self.0.glb(&other.0);
     }
 
-    /// This vector with the entry of `replica` left out.
+    /// Returns a copy without the entry for `replica`.
     #[must_use]
     pub fn without(&self, replica: &ReplicaId) -> Self {
         self.iter().filter(|dot| dot.replica != *replica).collect()
     }
 
-    /// The entries, by replica.
+    /// Iterates over the entries in replica order.
     pub fn iter(&self) -> impl Iterator<Item = Dot> + '_ {
         self.0.iter().map(|dot| Dot {
             replica: *dot.actor,
@@ -100,7 +99,8 @@ impl VersionVector {
         })
     }
 
-    /// When the latest incarnation in it began; 1970 of an empty one.
+    /// Returns the start time of the latest incarnation in the vector, or the Unix epoch if the
+    /// vector is empty.
     #[must_use]
     pub fn latest_beginning(&self) -> WallTime {
         let begun = self.iter().map(|dot| dot.replica.incarnation.begun());
@@ -117,19 +117,19 @@ impl VersionVector {
             .max()
     }
 
-    /// How many replicas have an entry.
+    /// Returns the number of replicas with an entry.
     #[must_use]
     pub fn len(&self) -> usize {
         self.0.dots.len()
     }
 
-    /// Whether nothing was applied.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
 
-    /// How many changes `self` covers that `other` does not; at most `u64::MAX`, whatever a peer claims to have.
+    /// Returns the number of changes that `self` covers and `other` does not. Saturates, because a
+    /// peer can claim any sequence number.
     #[must_use]
     pub fn changes_beyond(&self, other: &Self) -> u64 {
         self.iter()

@@ -1,8 +1,9 @@
-//! Apply and prepare: rows + commits → new rows, losers and summaries, as an overlay that is written or dropped whole.
+//! Applies and prepares commits in an overlay of rows, losing versions and listing summaries. The
+//! overlay is written or discarded as a whole.
 //!
-//! Apply is a function of the rows and the commit alone (design rule 8): it looks up no configuration, no clock and no
-//! node-local fact. Prepare turns client operations into a commit and applies its changes at once, so that the next
-//! operation of the entry sees them.
+//! Applying a commit depends only on the rows and the commit (design rule 8), never on
+//! configuration, clocks or node-local state. Preparing converts client operations into a commit
+//! and applies each change immediately, so that it is visible to the next operation in the entry.
 
 mod objects;
 mod preparation;
@@ -23,13 +24,13 @@ use crate::model::usage::Growth;
 
 pub use preparation::Preparation;
 
-/// What a listing says of a register's version.
+/// Listing metadata of a register version.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ListedVersion {
     pub size_bytes: u64,
     pub content_type: String,
     pub version: Version,
-    /// From when on it is hidden.
+    /// Time from which the version is hidden.
     pub expires_at: Option<WallTime>,
 }
 
@@ -39,29 +40,30 @@ impl ListedVersion {
     }
 }
 
-/// What the listing index holds of a record; derived from its rows. The order of the variants is persisted: append only.
+/// A record's entry in the listing index, derived from its rows. The variant order is part of the
+/// storage format, so only append.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Summary {
-    /// A register with something to show: the version of highest rank, and then each that is the highest once those before
-    /// it have expired. At least one.
+    /// A register that has a value. Lists the highest-ranked version, followed by each version that
+    /// ranks highest once the preceding versions expire. Never empty.
     Register(Vec<ListedVersion>),
-    /// Any other record that is there.
+    /// An existing record other than a register or object.
     Parts {
-        /// Members of a set, fields of a map; 0 of what has no parts.
+        /// Number of set members, map fields or upload parts. 0 for single-row records.
         count: u64,
     },
-    /// An object: its current version.
+    /// The current version of an object.
     Object(ObjectSummary),
 }
 
 impl Summary {
-    /// Whether a listing of what is there leaves it out.
+    /// Returns whether a delete marker hides the record from ordinary listings.
     #[must_use]
     pub fn is_hidden(&self) -> bool {
         matches!(self, Self::Object(current) if current.is_delete_marker)
     }
 
-    /// What a record comes to with one more row, for whoever reads all of them, one after the other.
+    /// Folds one row into `summary`, to rebuild a summary while scanning all rows of a record.
     #[must_use]
     pub fn with_row(summary: Option<Self>, id: &RowId, row: &Row) -> Option<Self> {
         let Some(part) = &id.sub_key else {
@@ -81,7 +83,7 @@ impl Summary {
     }
 }
 
-/// Where rows are read from: the store, decoded.
+/// Read access to the decoded rows and summaries in the store.
 pub trait RowSource {
     type Error;
 
@@ -89,50 +91,51 @@ pub trait RowSource {
 
     fn summary(&self, id: &RecordId) -> Result<Option<Summary>, Self::Error>;
 
-    /// The first row of a record that has parts; behind one of them, if that is given.
+    /// Returns the first row of a multi-row record, or the first row after the subkey `after` if
+    /// given.
     fn next_row(&self, id: &RecordId, after: Option<&SubKey>) -> Result<Option<(SubKey, Row)>, Self::Error>;
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Exchange<T> {
-    /// As stored; none if there is nothing.
+    /// The stored value, or `None` if absent.
     pub before: Option<T>,
-    /// As it shall be; none if there shall be nothing.
+    /// The new value, or `None` if it will be absent.
     pub after: Option<T>,
 }
 
-/// A loser and the record it was a version of.
+/// A losing version and the row it belonged to.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RecordedLoser {
     pub row: RowId,
     pub loser: Loser,
 }
 
-/// Why a commit could not be applied.
+/// Error returned when a commit cannot be applied.
 #[derive(Debug, thiserror::Error)]
 pub enum ApplyError<E> {
     #[error("failed to read rows")]
     Source(#[source] E),
-    /// The commit holds a change that does not fit.
+    /// A change in the commit does not match its record's type.
     #[error(transparent)]
     Mismatch(#[from] TypeMismatch),
 }
 
-/// Rows, summaries and losers as they will be.
+/// Pending rows, summaries and losing versions that have not been written to the store.
 #[derive(Debug, Default)]
 pub struct Overlay {
-    /// Rows that were looked at or changed.
+    /// Rows that were read or modified.
     pub rows: BTreeMap<RowId, Exchange<Row>>,
-    /// Summaries that were looked at or changed.
+    /// Summaries that were read or modified.
     pub summaries: BTreeMap<RecordId, Exchange<Summary>>,
-    /// In the order in which they lost.
+    /// Losing versions, in the order they lost.
     pub losers: Vec<RecordedLoser>,
-    /// For each register write after which several versions are shown: its policy.
+    /// Conflict policy of each register write that left multiple visible versions.
     pub kept: Vec<ConflictPolicy>,
 }
 
 impl Overlay {
-    /// How the concurrent changes in it were resolved.
+    /// Returns the outcome of each conflict in the overlay.
     pub fn resolved(&self) -> Vec<Resolved> {
         let lost = self.losers.iter().map(|lost| Resolved::Lost(lost.loser.reason));
         let kept = self.kept.iter().map(|policy| Resolved::Kept(*policy));
@@ -140,8 +143,8 @@ impl Overlay {
     }
 }
 
-/// What a batch has overwritten, in that order, so that it can be taken back when a later write is refused. Rows that were only read
-/// stay in the overlay: they are as stored, and nothing is written for them.
+/// Values overwritten by a batch, in order, for rolling back if a later write is rejected. Rows
+/// that were only read stay in the overlay, because they match the store and cause no writes.
 #[derive(Debug)]
 struct UndoLog {
     rows: Vec<(RowId, Option<Row>)>,
@@ -154,13 +157,13 @@ struct UndoLog {
 pub struct Workspace<'a, S> {
     source: &'a S,
     overlay: Overlay,
-    /// None while no batch is being made.
+    /// `None` unless a batch is in progress.
     undo: Option<UndoLog>,
     /// Total [`Row::stored_bytes`] of the rows loaded into the overlay.
     read_bytes: usize,
 }
 
-/// After an error the overlay is spoilt and must be dropped.
+/// After any error, the overlay is inconsistent and must be discarded.
 impl<'a, S: RowSource> Workspace<'a, S> {
     pub fn new(source: &'a S) -> Self {
         Self {
@@ -180,7 +183,7 @@ impl<'a, S: RowSource> Workspace<'a, S> {
         self.overlay
     }
 
-    /// The row as it will be.
+    /// Returns a row, including pending changes.
     fn row(&mut self, id: &RowId) -> Result<Option<&Row>, S::Error> {
         Ok(self.exchange(id)?.after.as_ref())
     }
@@ -252,7 +255,7 @@ impl<'a, S: RowSource> Workspace<'a, S> {
             return self.summarise_object(id, after).map_err(ApplyError::Source);
         }
         let (has_parts, keeps_before) = (record.record_type.has_parts(), self.undo.is_some());
-        // A set or map whose member came or went neither way keeps its count.
+        // The part count changes only when a row is created or removed.
         if has_parts && row_before.existed == after.is_some() {
             return Ok(());
         }
@@ -282,7 +285,7 @@ impl<'a, S: RowSource> Workspace<'a, S> {
         Ok(())
     }
 
-    /// The summary of a record; `stored` says what it is where nobody has looked at it yet.
+    /// Returns the overlay entry for a record's summary, loading it with `stored` on first access.
     fn summary(
         &mut self,
         record: &RecordId,
@@ -298,7 +301,8 @@ impl<'a, S: RowSource> Workspace<'a, S> {
         Ok(exchange.expect("the summary was inserted if it was missing"))
     }
 
-    /// Joins a row of another region with the one that is stored, as [`join`](rows::join()) says. Each row comes once.
+    /// Merges another region's row into the stored row using [`join`](rows::join()). Must be called
+    /// at most once per row.
     pub fn join(
         &mut self,
         id: RowId,
@@ -314,7 +318,7 @@ impl<'a, S: RowSource> Workspace<'a, S> {
         Ok(())
     }
 
-    /// Puts a row into the place of one that most regions have differently.
+    /// Replaces a divergent row with the row that a majority of regions have.
     pub fn adopt(
         &mut self,
         id: RowId,
@@ -326,8 +330,8 @@ impl<'a, S: RowSource> Workspace<'a, S> {
         Ok(())
     }
 
-    /// Puts a row into the place of one that was damaged; `before` is that one, if it can be read at all. The summary stays: it was
-    /// made of the right one.
+    /// Replaces a corrupt row. `before` is the corrupt row, if it is readable. The summary is left
+    /// unchanged because it was derived from the intact row.
     pub fn repair(&mut self, id: RowId, before: Option<Row>, after: Option<Row>) {
         if let Some(before) = &before {
             self.note_losers(&id, rows::repaired(before, after.as_ref()));
@@ -335,7 +339,7 @@ impl<'a, S: RowSource> Workspace<'a, S> {
         self.overlay.rows.insert(id, Exchange { before, after });
     }
 
-    /// From here on what is done can be taken back.
+    /// Starts recording an undo log.
     fn begin_batch(&mut self) {
         self.undo = Some(UndoLog {
             rows: Vec::new(),
@@ -345,11 +349,12 @@ impl<'a, S: RowSource> Workspace<'a, S> {
         });
     }
 
-    /// By how much the namespace has grown since then.
+    /// Returns the namespace's growth since the batch started.
     fn grown(&self) -> Growth {
         let mut grown = Growth::default();
         let Some(undo) = &self.undo else { return grown };
-        // Backwards: of what was overwritten several times, what was there first stays.
+        // Iterate in reverse so that the map keeps the original value of a row written several
+        // times.
         let rows: BTreeMap<_, _> = undo.rows.iter().rev().map(|(id, before)| (id, before)).collect();
         for (id, before) in rows {
             let after = self.overlay.rows.get(id).and_then(|row| row.after.as_ref());
@@ -365,10 +370,10 @@ impl<'a, S: RowSource> Workspace<'a, S> {
         grown
     }
 
-    /// What was done since then is taken back.
+    /// Undoes all changes since the batch started.
     fn take_back(&mut self) {
         let Some(undo) = self.undo.take() else { return };
-        // Backwards: what was overwritten several times ends as it was first.
+        // Undo in reverse so that a row written several times ends up with its original value.
         for (id, before) in undo.rows.into_iter().rev() {
             if let Some(exchange) = self.overlay.rows.get_mut(&id) {
                 exchange.after = before;
@@ -384,11 +389,11 @@ impl<'a, S: RowSource> Workspace<'a, S> {
     }
 }
 
-/// What is asked of a row after a change has taken its place.
+/// Properties of a row's previous state that are needed to update the summary.
 struct RowBefore {
     existed: bool,
-    /// Of a record that is one row, the summary that is stored, since it is always made of that row. Those of others count their
-    /// rows, and are read.
+    /// The stored summary of a single-row record, which can always be derived from its row.
+    /// Summaries of multi-row records hold a row count and must be read from the store.
     summary: Option<Summary>,
 }
 
@@ -401,7 +406,7 @@ impl RowBefore {
     }
 }
 
-/// The row that a change is for.
+/// Returns the ID of the row that a change applies to.
 #[must_use]
 pub fn row_of(change: &Change) -> RowId {
     RowId {

@@ -1,4 +1,4 @@
-//! Batches in the model: one commit or nothing, also beside other writes of the commit.
+//! Tests that batches are atomic, even when they share a commit with other writes.
 
 use super::*;
 use crate::model::request::BatchRefusal;
@@ -10,7 +10,7 @@ fn execute(tables: &Tables, batches: &[Vec<WriteRequest>]) -> (Outcomes, Option<
     execute_after(0, tables, batches)
 }
 
-/// As [`execute`], by a region that has made so many changes before.
+/// Like [`execute`], for a region that has already made `seq` changes.
 fn execute_after(
     seq: u64,
     tables: &Tables,

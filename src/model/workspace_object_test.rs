@@ -1,4 +1,4 @@
-//! Objects: which version is the current one, what preconditions are about, and what goes with a version.
+//! Tests object writes: the current version, preconditions, removal and expiration.
 
 use std::sync::Arc;
 
@@ -6,7 +6,7 @@ use super::*;
 use crate::model::object::{ObjectValue, ObjectVersion, upload_part, version_id};
 use crate::model::usage::{Quota, Usage, UsedUp};
 
-/// Without an entity tag it is a delete marker.
+/// Builds an object write. An empty `etag` creates a delete marker.
 pub(super) fn put(etag: &str, keeps_versions: bool) -> WriteRequest {
     let version = ObjectVersion {
         is_delete_marker: etag.is_empty(),
@@ -39,7 +39,8 @@ pub(super) fn share(id: &SubKey, of: Version, acl: &str) -> WriteRequest {
     })
 }
 
-/// As a rule does that has seen a version with this stamp, be it the current one.
+/// Builds the request of a lifecycle rule that observed the version with timestamp `of`, as either
+/// current or noncurrent.
 fn expire(id: &SubKey, of: Version, is_current: bool, keeps_versions: bool) -> WriteRequest {
     request(Operation::ExpireVersion {
         id: id.clone(),
@@ -155,7 +156,7 @@ fn what_expires_goes_where_no_versions_are_kept_unless_it_was_written_anew() {
     assert_eq!(region.effect(expire(&null, again, true, false)), counted(1, 0));
     assert!(has_only_a_tombstone(&region));
 
-    // Versions were kept once. They do not come to light.
+    // Expiration must not expose versions from when versioning was enabled.
     region.one(put("old", true)).unwrap();
     let last = region.one(put("a", false)).unwrap().version.unwrap();
     assert_eq!(region.effect(expire(&null, last, true, false)), counted(1, 0));
@@ -167,7 +168,7 @@ fn what_expires_is_hidden_where_versions_are_kept_and_old_ones_go() {
     let mut region = Region::new();
     let [old, new] = ["a", "b"].map(|etag| region.one(put(etag, true)).unwrap().version.unwrap());
     let [old_id, new_id] = [old, new].map(version_id);
-    // It has been the current one when somebody looked, and is not any more.
+    // The version was current during the lifecycle scan but has since been superseded.
     assert_eq!(region.effect(expire(&old_id, old, true, true)), counted(0, 0));
     assert_eq!(region.effect(expire(&old_id, old, false, true)), counted(0, 1));
     let marker = region.one(expire(&new_id, new, true, true)).unwrap();
@@ -193,7 +194,7 @@ fn old_versions_end_however_often_newer_ones_are_written_but_not_once_they_are_s
     let mut region = Region::new();
     let [first, second, third] =
         ["a", "b", "c"].map(|etag| region.one(put(etag, true)).unwrap().version.unwrap());
-    // Somebody looks here, and sees that two of them are old.
+    // A lifecycle scan at this point finds two noncurrent versions.
     let fourth = region.one(put("d", true)).unwrap().version.unwrap();
     let end = |of| expire(&version_id(of), of, false, true);
     assert_eq!(region.effect(end(first)), counted(0, 1));

@@ -1,4 +1,4 @@
-//! Preconditions on members, fields and counters: what they see, what they decide first, and the tags that they compare.
+//! Tests preconditions and entity tags on set members, map fields and counters.
 
 use super::*;
 
@@ -15,12 +15,12 @@ fn refused(current: Option<&str>) -> Result<Applied, WriteRefusal> {
     Err(WriteRefusal::PreconditionFailed { current })
 }
 
-/// The tag that a write is answered.
+/// Returns the entity tag of a successful write.
 fn tag(answer: &Result<Applied, WriteRefusal>) -> &str {
     answer.as_ref().unwrap().tag.as_deref().unwrap()
 }
 
-/// How to put one member or field, and how to take it away.
+/// Request builders that put and remove one member or field.
 type PutAndRemove = (fn() -> WriteRequest, fn() -> WriteRequest);
 
 const PARTS: [PutAndRemove; 2] = [
@@ -165,7 +165,7 @@ fn compare_and_add_takes_each_state_of_a_counter_once_also_where_the_value_comes
     }
 }
 
-/// A commit of one region, as another one gets it.
+/// Applies a commit's changes to another region.
 fn deliver(commit: &Commit, to: &mut Region) {
     to.receive(
         commit.origin.region.as_str(),
@@ -181,7 +181,7 @@ fn regions_with_the_same_rows_have_the_same_tags_and_those_apart_have_others() {
             let mut elsewhere = Region::new();
             let mut commit = elsewhere.execute(std::slice::from_ref(&request)).1.unwrap();
             if let Delta::FieldPut { value, .. } = &mut commit.changes[0].delta {
-                *value = Bytes::from_static(b"2"); // Equal values are one.
+                *value = Bytes::from_static(b"2"); // Equal values would be merged.
             }
             Commit {
                 origin: replica("eu"),

@@ -1,4 +1,4 @@
-//! What writes of registers are answered, and what concurrent ones leave in rows and ledger.
+//! Tests register writes, and how concurrent writes affect rows and the conflict log.
 
 use super::*;
 
@@ -245,7 +245,8 @@ fn a_delete_takes_what_has_expired_here_and_may_be_shown_elsewhere() {
     assert!(answers[0].as_ref().unwrap().version.is_some());
 }
 
-/// What others have written at the same time as siblings, each seen by none: the row, and what lost.
+/// Applies each of `contents` as a concurrent write from a different region. Returns the receiving
+/// region and the losing versions.
 fn concurrent(policy: ConflictPolicy, contents: &[Option<Content>]) -> (Region, Vec<RecordedLoser>) {
     let mut region = Region::new();
     let mut losers = Vec::new();
@@ -298,7 +299,7 @@ fn equal_values_are_one_and_none_of_them_is_lost() {
         (vec![same(), same()], vec![]),
         (vec![None, None], vec![]),
         (vec![Some(expiring("same", 5000)), same()], vec![]),
-        // What would have been there for longer is missed.
+        // An equal value still counts as lost if it would have outlived the winner.
         (
             vec![same(), Some(expiring("same", 5000))],
             vec![LossReason::ConcurrentWrite],
@@ -357,7 +358,8 @@ fn a_delete_with_a_context_takes_what_was_read_and_leaves_what_was_not() {
         "the version in the context is already deleted"
     );
 
-    // Under `lww` it ranks highest, and what the client has not read is in the ledger.
+    // Under `lww` the delete wins, and the version that the client did not read goes to the
+    // conflict log.
     let mut region = Region::new();
     region.one(put("unread")).unwrap();
     region.one(delete(ConflictPolicy::Lww, &[])).unwrap();
@@ -441,7 +443,7 @@ fn under_lww_a_version_that_is_seen_and_not_named_goes_to_the_ledger() {
     assert_eq!(losers, [&expected]);
     assert_eq!(region.register().versions().len(), 1);
 
-    // Another region decides the same, from the commits alone.
+    // Another region reaches the same result from the commits alone.
     let mut other = Region::new();
     let Delta::Register { replaces, .. } = &commit.unwrap().changes[0].delta else {
         panic!("expected a register delta")

@@ -1,4 +1,5 @@
-//! What requests are answered, alone and inside one commit, and what they leave in the commit.
+//! Tests the results of write requests and the changes they produce, individually and within a
+//! shared commit.
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
@@ -64,12 +65,12 @@ impl Tables {
     }
 }
 
-/// One region that executes requests, and takes commits of others.
+/// A region that executes local requests and applies remote commits.
 struct Region {
     tables: Tables,
     vector: VersionVector,
     hlc: Hlc,
-    /// Of the last commit.
+    /// Losing versions recorded by the last local commit.
     losers: Vec<RecordedLoser>,
 }
 
@@ -117,7 +118,7 @@ impl Region {
         self.one(request).unwrap().effect
     }
 
-    /// A commit of a region that had seen nothing.
+    /// Applies a remote commit that has no dependencies. Returns the losing versions.
     fn receive(&mut self, region: &str, hlc: u64, changes: Vec<Change>) -> Vec<RecordedLoser> {
         let commit = Commit {
             origin: replica(region),
@@ -176,7 +177,6 @@ fn put(text: &str) -> WriteRequest {
     })
 }
 
-/// What a region has written at a stamp.
 fn version(region: &str, stamp: u64) -> Version {
     Version {
         hlc: Hlc(stamp),
@@ -442,7 +442,7 @@ fn a_row_of_another_type_is_not_overwritten() {
 fn the_size_of_a_request_covers_that_of_its_changes() {
     let long = "x".repeat(300);
     let context = vec![version("eu", 1); 20];
-    // The sixth change below writes it.
+    // The sixth change below creates this version.
     let (null, written) = (null_version(), version("us", 11_005));
     for request in [
         put(&long),

@@ -1,4 +1,5 @@
-//! Who may use a node: by what the configuration says, whether the cluster has an `auth.key`, and who reaches the node.
+//! Derives a node's access rules from the configuration, the presence of `auth.key`, and whether
+//! the node is reachable from other machines.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -10,7 +11,11 @@ use crate::model::access::Role;
 use crate::node::start::NodeOptions;
 use crate::node::start_error::StartError;
 
-/// The rules of a node that serves HTTP at an address. An error where strangers would reach it and nobody has said that they may.
+/// Builds the access rules for a node that serves HTTP on `address`.
+///
+/// # Errors
+/// Fails if the node is reachable from other machines and neither `auth.key` nor `auth.anonymous`
+/// is set up.
 pub(super) fn access_rules(
     cluster: &ClusterConfig,
     options: &NodeOptions,
@@ -51,11 +56,12 @@ pub(super) fn access_rules(
     })
 }
 
-/// Where others than its own machine reach a node that serves HTTP at this address; none if nowhere.
+/// Returns an HTTP or S3 listen address that other machines can reach, or `None` if the node is
+/// loopback-only.
 fn open_address(node: &NodeConfig, http: SocketAddr) -> Option<HostPort> {
     let http = HostPort::from(http);
     let s3 = node.s3_listen.iter().zip(&node.s3);
-    // Where it is dialled by another name, somebody passes requests on to it.
+    // A loopback listener with a non-loopback advertised address is behind a proxy.
     let is_open =
         |(address, dialled): &(&HostPort, &HostPort)| !address.is_loopback() || !dialled.is_loopback();
     let open = std::iter::once((&http, &node.http)).chain(s3).find(is_open);
@@ -107,7 +113,7 @@ mod tests {
             ("127.0.0.1:80", "0.0.0.0:80"),
             ("127.0.0.1:80", "[::]:80"),
             ("10.0.0.1:80", "10.0.0.1:80"),
-            // Behind somebody who passes on what the world sends.
+            // Behind a public reverse proxy.
             ("atoll.example.org:80", "127.0.0.1:80"),
         ] {
             let error = rules(http, address, "", false).unwrap_err().to_string();

@@ -1,4 +1,4 @@
-//! The actors of a node, all under one that is told when they fail.
+//! Spawns a node's actors under a single supervisor.
 
 use std::sync::Arc;
 
@@ -11,7 +11,8 @@ use crate::partition::PartitionHandle;
 use crate::partition::supervisor::{Supervisor, SupervisorMessage};
 use crate::replication::shipper::{ShipperActor, ShipperArguments, ShipperHandle};
 
-/// The actors of the partitions, and the one that starts them again; all others are under that one, too.
+/// Spawns the partition actors and the supervisor that restarts them. The returned supervisor is
+/// also the parent of all other actors.
 pub(super) async fn spawn_partitions(
     context: &Arc<NodeContext>,
 ) -> Result<(ActorCell, Arc<[PartitionHandle]>), StartError> {

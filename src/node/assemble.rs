@@ -1,5 +1,5 @@
-//! The parts of a node on whatever ports it is given: the real ones by [`Node`](crate::node::Node), simulated ones by
-//! simulation. Nothing here knows which.
+//! Assembles a node's components on top of abstract ports. [`Node`](crate::node::Node) supplies the
+//! real ports, and the simulator supplies simulated ports.
 
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
@@ -61,70 +61,72 @@ use crate::replication::{Filler, Links};
 use crate::storage::partition::{finish_drops, finish_installs};
 use crate::storage::{Identity, NodeChunks};
 
-/// How long actors may take to end; each finishes the message that it is at.
+/// Time allowed for actors to finish their current message and stop.
 const ACTORS_TIMEOUT: Duration = Duration::from_secs(5);
-/// The way to the farthest region and back, generously.
+/// Generous estimate of the round-trip time to the farthest region.
 const REGION_ROUND_TRIP: Duration = Duration::from_millis(500);
-/// A node that stops is asked by nobody any more after so long without a request: who is refused asks again each 20 ms.
+/// Time without requests after which a stopping node assumes that peers no longer forward to it.
+/// Rejected requests are retried every 20 ms.
 const QUIET: Duration = Duration::from_millis(200);
-/// How long it waits for that: enough for an election, also where a partition could not be handed over.
+/// Maximum time that a stopping node waits for requests to cease. Long enough for an election if a
+/// leadership transfer failed.
 const LINGER_MAX: Duration = Duration::from_secs(3);
 
-/// What a node stands on.
+/// External dependencies and startup options of a node.
 pub struct NodePorts {
     pub clock: Arc<dyn Clock>,
     pub entropy: Arc<dyn Entropy>,
-    /// Rows and logs; opened, and of this node.
+    /// This node's open store of rows and logs.
     pub store: Arc<dyn Store>,
-    /// The one writer of the store.
+    /// The store's single writer.
     pub committer: Arc<dyn Committer>,
-    /// The bytes of objects; opened, and of this node.
+    /// This node's open store of object data.
     pub chunks: Arc<dyn ChunkStore>,
-    /// How other nodes are reached, and reach this one.
+    /// Transport for connections to and from other nodes.
     pub network: Arc<dyn Network>,
-    /// Where work runs that may wait for the disk.
+    /// Executor for work that may block on disk I/O.
     pub blocking: BlockingWork,
-    /// Entries that a group's log keeps behind what is applied: [`limits::RAFT_ENTRIES_KEPT`], and fewer where logs are to be
-    /// cut that are hardly written.
+    /// Number of applied entries that each Raft log retains. Normally
+    /// [`limits::RAFT_ENTRIES_KEPT`]. A lower value forces truncation of logs that receive few
+    /// writes.
     ///
     /// [`limits::RAFT_ENTRIES_KEPT`]: crate::model::limits::RAFT_ENTRIES_KEPT
     pub raft_entries_kept: u64,
-    /// A region that has nothing begins with no data, though other regions cannot be asked whether they have any.
+    /// Lets a region without data start empty, even if other regions are unreachable and may have
+    /// data.
     pub begin_empty: bool,
-    /// The region makes changes under its name already, since the process has started.
+    /// Whether the region's replica ID has already been confirmed since the process started.
     pub is_named: bool,
     /// Forces a multi-node region to start a new incarnation.
     pub new_incarnation: bool,
-    /// Which requests are followed, and who gets their spans.
+    /// Trace sampling and export settings.
     pub tracing: TraceOptions,
-    /// Who may use the node.
     pub access: AccessRules,
-    /// Who has asked for what; none logs nothing.
+    /// Audit log for requests. `None` disables audit logging.
     pub audit: Option<Arc<AuditLog>>,
 }
 
-/// What a node shows, besides its data.
+/// Hooks for a node's monitoring and administration endpoints.
 pub struct NodeSurface {
-    /// Tells what it shows to other nodes, and whom it trusts.
+    /// Describes the node's certificate and trusted CAs.
     pub credentials: ShowCredentials,
-    /// Renders its metrics.
     pub render_metrics: RenderMetrics,
-    /// Is told of every answered request.
+    /// Observes every completed request.
     pub requests: Arc<dyn RequestObserver>,
-    /// Is told the lag behind each peer, once a second.
+    /// Receives the replication lag behind each peer once per second.
     pub lag: Arc<dyn LagObserver>,
-    /// Shows what the node runs with, and reads it again.
+    /// Reports and reloads the active configuration.
     pub configuration: Arc<dyn Configuration>,
 }
 
-/// A node that works, but for its HTTP listener: whoever holds it serves [`Assembly::surface`].
+/// A running node without its HTTP listener. The owner serves [`Assembly::surface`].
 pub struct Assembly {
     context: Arc<NodeContext>,
     region: Arc<LocalRegion>,
     partitions: Arc<[PartitionHandle]>,
     network: Arc<dyn Network>,
     peers: Peers,
-    /// None where the node has its region to itself.
+    /// `None` in a single-node region.
     groups: Option<GroupTasks>,
     root: ActorCell,
     tended: JoinHandle<()>,
@@ -132,13 +134,13 @@ pub struct Assembly {
     filler: JoinHandle<()>,
     reclaimer: JoinHandle<()>,
     scrubber: JoinHandle<()>,
-    /// Looks after the bytes of objects.
+    /// Background maintenance of object data.
     objects: JoinHandle<()>,
     surface: Surface,
 }
 
 impl Assembly {
-    /// Puts the parts together and sets them in motion.
+    /// Builds and starts the node's components.
     pub async fn start(
         cluster: &ClusterConfig,
         identity: &Identity,
@@ -167,7 +169,7 @@ impl Assembly {
         let objects = Objects::new(Arc::clone(&region), &cluster.objects);
         let served = make_surface(cluster, &region, objects.clone(), surface.requests);
         let answering: Weak<dyn AnswerPeers> = Arc::<LocalRegion>::downgrade(&region);
-        // Nobody else sets it.
+        // Cannot fail, because this is the only place that sets the cell.
         let _ = context.answering.set(answering);
         let peers = joined.peers;
         let mut tasks = None;
@@ -205,12 +207,12 @@ impl Assembly {
         })
     }
 
-    /// What its actors share.
+    /// Returns the state shared by the node's actors.
     pub fn context(&self) -> &Arc<NodeContext> {
         &self.context
     }
 
-    /// Its partitions, in order.
+    /// Returns the partition handles in ID order.
     pub fn partitions(&self) -> &Arc<[PartitionHandle]> {
         &self.partitions
     }
@@ -219,32 +221,33 @@ impl Assembly {
         self.surface.clone()
     }
 
-    /// Its region, as it serves it.
+    /// Returns the service that handles requests for the local region.
     pub fn region(&self) -> &Arc<LocalRegion> {
         &self.region
     }
 
-    /// See [`LocalRegion::reload_configuration`].
+    /// Reloads the configuration through [`LocalRegion::reload_configuration`].
     pub fn read_configuration(&self) -> Result<ConfigurationView, RegionError> {
         self.region.reload_configuration()
     }
 
-    /// Probes say from here on that the node should get no requests. It goes on answering those that come.
+    /// Makes health probes report that the node should receive no traffic. Incoming requests are
+    /// still served.
     pub fn leave(&self) {
         self.context.admissions.leave();
     }
 
-    /// From here on nothing new is admitted; what was admitted is finished.
+    /// Rejects new requests. Admitted requests run to completion.
     pub fn stop_admitting(&self) {
         self.region.stop_admitting();
     }
 
-    /// Requests that are admitted and not finished.
+    /// Returns the number of admitted requests that have not completed.
     pub fn requests_under_way(&self) -> usize {
         self.region.requests_under_way()
     }
 
-    /// Stops the actors: what partitions have taken is committed until the deadline, links are closed.
+    /// Drains the partitions until `deadline`, then closes links and stops the actors.
     pub async fn stop(self, deadline: Instant) {
         let node = self.context.identity.node;
         for partition in self.partitions.iter() {
@@ -259,12 +262,14 @@ impl Assembly {
         if let Some(groups) = self.groups {
             let heard = Instant::now() + self.context.replication.heartbeat_interval + REGION_ROUND_TRIP;
             groups.stop(deadline).await;
-            // Other regions ask this node first until a heartbeat says that it leads nothing. A write that it refuses goes to the next node; of
-            // one that meets a closed connection nobody knows the outcome.
+            // Other regions try this node first until a heartbeat reports that it leads no
+            // partitions. Stay up until then: a rejected write is retried on the next node, but a
+            // closed connection leaves its outcome unknown.
             if !self.context.peers.is_empty() {
                 sleep_until(heard.min(deadline)).await;
             }
-            // The nodes of this region do the same until they know the next leader. If there is none, they would for ever.
+            // Nodes in this region also forward here until they discover the next leader. Bound the
+            // wait, because a leader may never be elected.
             let quiet = self.context.admissions.wait_until_quiet(QUIET);
             let _ = timeout_at(deadline.min(Instant::now() + LINGER_MAX), quiet).await;
         }
@@ -274,7 +279,7 @@ impl Assembly {
         self.root.stop(None);
         self.tended.abort();
         self.watch.abort();
-        // Aborted or finished: both are the end.
+        // A cancellation error is expected.
         let _ = self.watch.await;
     }
 }
@@ -323,7 +328,7 @@ fn make_context(
 ) -> Result<NodeContext, StartError> {
     let clock = Arc::new(ClusterClock::new(ports.clock, cluster.clock.max_clock_drift));
     let begun = clock.tick();
-    // Before anything is read that a snapshot may be in the middle of, or a copy that was given up.
+    // Finish interrupted snapshot installs and replica drops before reading any data.
     finish_installs(ports.store.as_ref(), cluster.partitions)?;
     finish_drops(ports.store.as_ref(), cluster.partitions)?;
     let paused = stored_pauses(ports.store.as_ref(), identity.node)?;

@@ -1,8 +1,10 @@
-//! Joining a region: the connections to its other nodes, and its bootstrap, before anything that writes is started (decision 0018).
+//! Connects to the region's other nodes and bootstraps the region, before any component that writes
+//! is started (decision 0018).
 //!
-//! In a region of one node there is neither: the incarnation of its data folder is that of the region. When the configuration gives
-//! such a region more nodes, it becomes one whose groups have this node as their only member, and others can be added
-//! ([`open_for_others`]). It stays one then, also when all others were removed again.
+//! A single-node region needs neither step and uses the incarnation of its data directory. Once the
+//! configuration lists more nodes, [`open_for_others`] converts the region to Raft groups with this
+//! node as their only member, so that nodes can be added. The conversion is permanent, even if
+//! those nodes are later removed.
 
 use std::collections::BTreeSet;
 use std::ops::ControlFlow;
@@ -29,24 +31,24 @@ use crate::wire::raft::{
     StoredApplied, StoredLogId, StoredMembers, decode_applied, encode_applied, encode_log_id,
 };
 
-/// A node that knows which region it is part of.
+/// State of a node that has joined its region.
 pub(super) struct Joined {
-    /// The connections to the other nodes of the region; none in a region of one.
+    /// Connections to the region's other nodes. Empty in a single-node region.
     pub(super) peers: Peers,
-    /// What is seen of them.
+    /// Observed status of the region's other nodes.
     pub(super) nodes: Arc<NodeTable>,
-    /// What they are told and answered.
+    /// Handles messages exchanged with the region's other nodes.
     pub(super) service: Arc<RegionPeers>,
-    /// The actor of the region's dots.
+    /// Replica ID used in the region's dots.
     pub(super) replica: ReplicaId,
-    /// Which member of the region's groups this node is; none in a region of one node, which has no groups.
+    /// This node's Raft membership. `None` in a single-node region, which has no Raft groups.
     pub(super) membership: Option<OwnMembership>,
-    /// Drawn when the process started.
+    /// Random ID generated at startup.
     pub(super) boot_id: u64,
 }
 
-/// Brings a node into its region. Waits until all nodes of the region are there, where it is not bootstrapped yet; may be dropped
-/// meanwhile.
+/// Joins the node to its region. If the region is not bootstrapped yet, waits until all of its
+/// nodes are reachable. The future can safely be dropped while waiting.
 pub(super) async fn join_region(
     cluster: &ClusterConfig,
     identity: &Identity,
@@ -65,8 +67,9 @@ pub(super) async fn join_region(
         .store
         .get(Family::Meta, &meta::filled(REGION_GROUP))?
         .is_some();
-    // Its region is new, or has lost its disks: the others know (decision 0027). What a node that comes later gets of its region says
-    // how that stands.
+    // Only other regions can determine whether this region is new or has lost its disks, so mark
+    // all partitions for resync (decision 0027). A node that joins later receives the actual resync
+    // state from its region.
     let is_new = !has_data && matches!(stored, BootstrapState::NoRecord(_));
     if is_new && (!is_alone || (!has_asked && cluster.regions().len() > 1)) {
         write(ports, all_filled(cluster.partitions, false)).await?;
@@ -122,7 +125,7 @@ fn introduction(identity: &Identity, ports: &NodePorts) -> Introduction {
     }
 }
 
-/// The other nodes of a node's region.
+/// Returns the other nodes in the local region.
 fn neighbours(cluster: &ClusterConfig, own: &Identity) -> Result<Vec<DialTarget>, StartError> {
     let nodes = cluster.region(&own.region)?.nodes().iter();
     let others = nodes.filter(|node| node.id != own.node).map(|node| DialTarget {
@@ -133,7 +136,7 @@ fn neighbours(cluster: &ClusterConfig, own: &Identity) -> Result<Vec<DialTarget>
     Ok(others.collect())
 }
 
-/// What a data folder says of the bootstrap.
+/// Reads the bootstrap state from the store.
 pub(super) fn stored_bootstrap(store: &dyn Store) -> Result<BootstrapState, StartError> {
     let stored = store.get(Family::Meta, &meta::bootstrap())?;
     let stored = stored.map(|bytes| decode_bootstrap(&bytes)).transpose();
@@ -141,7 +144,8 @@ pub(super) fn stored_bootstrap(store: &dyn Store) -> Result<BootstrapState, Star
     Ok(stored.unwrap_or(BootstrapState::NoRecord(None)))
 }
 
-/// A configuration that lacks most of those who agree in the region leaves nobody to agree with.
+/// Checks that the configuration lists a majority of the region's Raft voters. Otherwise, no quorum
+/// could form.
 fn check_members(cluster: &ClusterConfig, own: &Identity, store: &dyn Store) -> Result<(), StartError> {
     let nodes = cluster.region(&own.region)?.nodes();
     let applied = store.get(Family::Raft, &raft::applied(REGION_GROUP))?;
@@ -154,7 +158,8 @@ fn check_members(cluster: &ClusterConfig, own: &Identity, store: &dyn Store) -> 
         .filter_map(RaftNodeId::node)
         .filter(|voter| !is_configured(voter))
         .collect();
-    // A majority is more than half. Fewer may be missing: this node may have been down while they were removed.
+    // A minority may be missing, because those nodes may have been removed while this node was
+    // down.
     if missing.is_empty() || missing.len() * 2 < voters.len() {
         return Ok(());
     }
@@ -162,9 +167,9 @@ fn check_members(cluster: &ClusterConfig, own: &Identity, store: &dyn Store) -> 
     Err(StartError::MembersMissing { nodes })
 }
 
-/// Turns a region of one node into one that others can be added to: every partition gets a group with this node as its only
-/// member, which begins behind an entry that nobody has. Whoever is added needs what is before, and is sent the whole
-/// partition.
+/// Converts a single-node region so that nodes can be added. Each partition gets a Raft group with
+/// this node as its only member. Its log starts after an entry that is marked as purged, so every
+/// new member receives a full snapshot.
 async fn open_for_others(identity: &Identity, ports: &NodePorts) -> Result<BootstrapState, StartError> {
     for partition in identity.partitions.ids() {
         if !is_filled(ports.store.as_ref(), partition)? {
@@ -210,13 +215,15 @@ async fn write(ports: &NodePorts, set: WriteSet) -> Result<(), StoreError> {
     written.await.unwrap_or(Err(StoreError::Closed))
 }
 
-/// Whether there is anything but who the folder's node is, and whether it has what other regions have.
+/// Returns whether the store contains anything besides the node identity, bootstrap state and
+/// resync markers.
 fn holds_data(store: &dyn Store) -> Result<bool, StartError> {
     let bootstrap = meta::bootstrap();
     let about_the_node = BTreeSet::from([(Family::Meta, IDENTITY_KEY), (Family::Meta, &bootstrap[..])]);
     let mut found = false;
     for family in Family::ALL {
-        // No key consists of 64 bytes 0xff: all start with a tag, a partition number or a hash.
+        // 64 bytes of 0xff sort after every key, because keys start with a tag, a partition number
+        // or a hash.
         store.scan(family, b"", &[0xff; 64], &mut |key, _| {
             let is_about_others = family == Family::Meta && meta::is_filled_key(key);
             found = !is_about_others && !about_the_node.contains(&(family, key));

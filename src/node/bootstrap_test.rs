@@ -1,4 +1,5 @@
-//! Three nodes over QUIC bootstrap their region; disks are lost, initiators are killed, folders of the other kind are refused.
+//! Tests bootstrapping a three-node region over QUIC, including disk loss, initiator crashes and
+//! configuration changes.
 
 use std::path::Path;
 use std::time::Duration;
@@ -48,7 +49,7 @@ struct World {
     config: ClusterConfig,
 }
 
-/// A process that starts.
+/// A node that is joining its region.
 struct Starting {
     joining: tokio::task::JoinHandle<Result<Joined, StartError>>,
     quic: Arc<QuicNetwork>,
@@ -63,7 +64,8 @@ impl World {
         }
     }
 
-    /// A disk of a node, whose folder was made at this second if it is new.
+    /// Reads the node's identity from `disk`, or creates it at wall time `second` if the disk is
+    /// empty.
     fn identify(&self, node: &str, disk: &MemoryStore, second: u64) -> Identity {
         let expected = ExpectedIdentity {
             cluster: self.config.cluster,
@@ -75,7 +77,8 @@ impl World {
         check_or_create(disk, Path::new("memory"), &expected).unwrap()
     }
 
-    /// Starts a node on a disk, whose folder was made at this second if it is new.
+    /// Starts a node on `disk`. If the disk is empty, its identity is created at wall time
+    /// `second`.
     fn start(&self, node: &str, disk: &Arc<MemoryStore>, second: u64) -> Starting {
         let quic = self.certificates.bind("eu", node);
         let identity = self.identify(node, disk, second);
@@ -105,7 +108,7 @@ impl Starting {
         refused.err().expect("startup must fail").to_string()
     }
 
-    /// Still waits after a while.
+    /// Asserts that the node is still waiting after 700 ms.
     async fn waits(&mut self) {
         let waited = tokio::time::timeout(Duration::from_millis(700), &mut self.joining);
         assert!(waited.await.is_err(), "the node must wait for its peers");
@@ -122,7 +125,7 @@ fn disks() -> [Arc<MemoryStore>; 3] {
     [1, 2, 3].map(|_| Arc::new(MemoryStore::new()))
 }
 
-/// All three are in; their members and replica, which are equal.
+/// Waits for all three nodes to join and asserts that they have the same bootstrap record.
 async fn all_joined(starting: [Starting; 3]) -> (Vec<(Joined, Arc<QuicNetwork>)>, BootstrapRecord) {
     let mut joined = Vec::new();
     for node in starting {
@@ -164,7 +167,7 @@ async fn three_nodes_are_bootstrapped_with_one_record_and_start_alone_ever_after
         alone.0.membership.as_ref().unwrap().initial_members,
         record.members
     );
-    // Who comes with another disk waits to be added, the initiator, too.
+    // A node with a replaced disk waits to be added, even if it was the initiator.
     for (node, incarnation) in [("n3", 901), ("n1", 902)] {
         let mut emptied = world.start(node, &Arc::new(MemoryStore::new()), incarnation);
         emptied.waits().await;
@@ -183,7 +186,7 @@ async fn an_initiator_that_was_killed_with_its_record_goes_on_with_it() {
     for (number, disk) in (1..).zip(&disks) {
         world.identify(&format!("n{number}"), disk, 100 + number);
     }
-    // The others have promised, and have heard nothing since.
+    // The other nodes have accepted the initiator but have not received its record.
     for disk in &disks[1..] {
         let promise = BootstrapState::NoRecord(Some(member("n1", 101)));
         write(disk, &meta::bootstrap(), &encode_bootstrap(&promise));
@@ -203,7 +206,7 @@ async fn an_initiator_that_lost_its_disk_before_anybody_had_a_record_bootstraps_
     let (world, disks) = (World::new(THREE), disks());
     let mut initiator = world.start("n1", &disks[0], 101);
     let second = world.start("n2", &disks[1], 102);
-    // Time for n2 to promise itself to this incarnation of the initiator.
+    // Gives n2 time to accept this incarnation of the initiator.
     initiator.waits().await;
     initiator.kill().await;
     let initiator = world.start("n1", &Arc::new(MemoryStore::new()), 104);
@@ -221,11 +224,11 @@ async fn the_folder_of_a_region_of_one_node_is_opened_for_others() {
     let (joined, _quic) = one.start("n1", &disk, 101).joined().await;
     assert_eq!(joined.replica.incarnation, Incarnation(101));
     assert!(joined.membership.is_none());
-    // As long as nothing was written the folder is of neither kind.
+    // An unused data directory can still join either a single-node or a multi-node region.
     let mut waiting = three.start("n1", &disk, 101);
     waiting.waits().await;
     waiting.kill().await;
-    // Then it begins, and something is.
+    // Simulate a single-node region that has started and written data.
     let filled = all_filled(one.config.partitions, true);
     disk.write(&[filled], Durability::Synced).unwrap();
     write(&disk, &meta::partition_state(PartitionId(3)), b"state");
@@ -234,13 +237,14 @@ async fn the_folder_of_a_region_of_one_node_is_opened_for_others() {
         replica: Incarnation(101),
         initial_members: BTreeSet::new(),
     };
-    // Nobody is asked, and it stays so when the others are gone again.
+    // The node joins without contacting peers, and keeps its membership if they are removed from
+    // the configuration.
     for world in [&three, &one, &three] {
         let (joined, quic) = world.start("n1", &disk, 101).joined().await;
         assert_eq!(joined.membership.as_ref(), Some(&expected));
         stop(vec![(joined, quic)]).await;
     }
-    // Another node that comes waits until it is added.
+    // A new node waits until it is added.
     let first = three.start("n1", &disk, 101).joined().await;
     let mut second = three.start("n2", &Arc::new(MemoryStore::new()), 102);
     second.waits().await;

@@ -1,4 +1,4 @@
-//! How a region makes buckets, and which of them it removes.
+//! Tests bucket creation, deletion and anonymous access.
 
 use std::sync::Arc;
 
@@ -74,7 +74,7 @@ async fn a_bucket_is_made_once_and_goes_only_when_it_is_empty() {
     let again = configure(region, Some("us"), create()).await;
     assert!(matches!(again, Err(RegionError::Conflict(_))), "{again:?}");
 
-    // No listing of objects shows it, and it is there.
+    // A delete marker is hidden from object listings but still makes the bucket non-empty.
     let marker = Operation::PutObject {
         version: Arc::new(ObjectVersion::delete_marker()),
         keeps_versions: false,
@@ -191,7 +191,7 @@ async fn strangers_may_do_what_the_policy_of_a_bucket_lets_everybody_do() {
         };
         configure(node.region(), Some("us"), change).await.unwrap();
         assert_eq!(!refuses(Permission::GetObject), is_public, "{text:?}");
-        // To delete an object begins with the same look at it.
+        // Deleting an object starts with the same query but needs a different permission.
         assert!(refuses(Permission::DeleteObject));
     }
 }

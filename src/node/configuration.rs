@@ -1,5 +1,5 @@
-//! The configuration file of a node that runs, its certificates and the cluster's `auth.key`: read again on demand, checked, and handed to
-//! whoever runs the node.
+//! Reloads and validates a running node's configuration file, certificates and `auth.key` on
+//! demand, and passes the result to the node's owner to apply.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -16,22 +16,23 @@ use crate::model::ids::{NodeId, RegionId};
 use crate::ports::error_chain;
 use crate::transport::certificates::{CertificateFiles, CertificateFolder, NodeCertificates, NodeName};
 
-/// Reads the configuration anew.
+/// Callback that rereads the configuration.
 pub type LoadConfig = Box<dyn Fn() -> Result<ClusterConfig, ConfigError> + Send + Sync>;
 
 struct State {
     config: ClusterConfig,
     version: String,
-    /// With what the connections of this node began. Those that are read in between serve for new ones only.
+    /// Certificates that the node's connections started with. Certificates loaded in the meantime
+    /// apply only to new connections.
     certificates: Option<NodeCertificates>,
-    /// What the versions of `auth.key` are recognised by; none where there is no such file.
+    /// Fingerprints of the versions in `auth.key`, or `None` if the file does not exist.
     auth_key: Option<Vec<[u8; 32]>>,
     since: SystemTime,
     next: Option<Next>,
     error: Option<String>,
 }
 
-/// What is to be put into force.
+/// A validated configuration that has not been applied yet.
 struct Next {
     version: String,
     config: ClusterConfig,
@@ -39,7 +40,7 @@ struct Next {
     auth_key: Option<Vec<[u8; 32]>>,
 }
 
-/// A configuration file.
+/// The reloadable configuration of a running node.
 pub struct ConfigFile {
     region: RegionId,
     node: NodeId,
@@ -50,15 +51,16 @@ pub struct ConfigFile {
     wanted: Notify,
 }
 
-/// Names what is in a configuration.
+/// Returns a short hash that identifies a configuration's contents.
 pub fn version_of(config: &ClusterConfig) -> String {
-    // What the parser has made of the file: comments and order are no part of it.
+    // Hash the parsed form, so that comments and key order do not matter.
     let hash = blake3::hash(format!("{config:?}").as_bytes());
     hash.to_hex()[..12].to_owned()
 }
 
 impl ConfigFile {
-    /// The file that a node starts with; the others are in the folder of its certificates.
+    /// Tracks the configuration that a node starts with. `folder` contains the certificates and
+    /// `auth.key`.
     pub fn new(
         config: ClusterConfig,
         (region, node): (RegionId, NodeId),
@@ -70,7 +72,7 @@ impl ConfigFile {
         let state = State {
             version: version_of(&config),
             config,
-            // Where they cannot be used, the node does not start.
+            // Errors can be ignored here, because they make node startup fail anyway.
             certificates: NodeCertificates::load(&certificates, SystemTime::now()).ok(),
             auth_key: AuthKey::load(&auth_key)
                 .ok()
@@ -91,7 +93,7 @@ impl ConfigFile {
         })
     }
 
-    /// Waits until another configuration is to be put into force.
+    /// Waits for a reloaded configuration that needs to be applied.
     pub async fn wanted(&self) -> ClusterConfig {
         loop {
             if let Some(next) = &self.state.lock().next {
@@ -101,7 +103,8 @@ impl ConfigFile {
         }
     }
 
-    /// What came of it: the configuration is in force, or the one before goes on.
+    /// Records the result of applying the pending configuration. On error, the previous
+    /// configuration stays active.
     pub fn record(&self, result: Result<(), String>) {
         let mut state = self.state.lock();
         let Some(next) = state.next.take() else {
@@ -133,7 +136,8 @@ impl ConfigFile {
         let auth_key = auth_key.map(|auth_key| auth_key.marks());
         let mut state = self.state.lock();
         if auth_key.is_none() && state.auth_key.is_some() {
-            // Whether the node is to be open now, or somebody is about to copy the file, only a start tells.
+            // The file may be missing only while it is being replaced, so running without it
+            // requires a restart.
             let path = self.auth_key.display();
             return Err(format!(
                 "{path} is missing: restore the file, or restart the node to run without it"
@@ -145,7 +149,7 @@ impl ConfigFile {
         let may = state.config.may_become(&config, self.region, self.node, members);
         may.map_err(|error| error.to_string())?;
         let version = version_of(&config);
-        // Only what is different costs anything.
+        // Skip the reload if nothing has changed.
         if version != state.version
             || state.certificates.as_ref() != Some(&certificates)
             || state.auth_key != auth_key

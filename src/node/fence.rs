@@ -1,5 +1,5 @@
-//! A store and its committer that can be cut off from those who use them: what belongs to parts of a node that were stopped must not
-//! write beside those that take their place.
+//! Write fencing for a store and its committer. Prevents stopped components of a node from writing
+//! concurrently with their replacements.
 
 use std::sync::Arc;
 
@@ -10,15 +10,15 @@ use crate::ports::store::{
     Committer, Completion, Durability, Family, Store, StoreError, StoreView, Visit, WriteSet,
 };
 
-/// Hands sets on until it is closed.
+/// A committer that forwards write sets until it is closed.
 pub struct Fence {
     inner: Arc<dyn Committer>,
-    /// Read while a set is handed on, so that none is behind the closing.
+    /// Read-locked while a write set is forwarded, so that no write can slip in after closing.
     is_closed: RwLock<bool>,
 }
 
 impl Fence {
-    /// In front of a committer.
+    /// Wraps a committer in an open fence.
     pub fn new(inner: Arc<dyn Committer>) -> Arc<Self> {
         Arc::new(Self {
             inner,
@@ -26,13 +26,13 @@ impl Fence {
         })
     }
 
-    /// The store behind the same fence: it is read on, and not written any more once that is closed.
+    /// Wraps a store in this fence. After the fence closes, writes fail but reads still succeed.
     pub fn store(self: &Arc<Self>, inner: Arc<dyn Store>) -> Arc<dyn Store> {
         let fence = Arc::clone(self);
         Arc::new(FencedStore { fence, inner })
     }
 
-    /// From now on everything is refused. Returns when all that was handed on before is written or has failed.
+    /// Rejects all further writes and waits until every earlier write has completed or failed.
     pub async fn close(&self) -> Result<(), StoreError> {
         *self.is_closed.write() = true;
         let (done, written) = tokio::sync::oneshot::channel();
@@ -58,7 +58,7 @@ impl Committer for Fence {
     }
 }
 
-/// See [`Fence::store`].
+/// The store returned by [`Fence::store`].
 struct FencedStore {
     fence: Arc<Fence>,
     inner: Arc<dyn Store>,
@@ -82,7 +82,7 @@ impl Store for FencedStore {
     }
 
     fn write(&self, sets: &[WriteSet], durability: Durability) -> Result<(), StoreError> {
-        // Held until it is written: closing waits for that.
+        // Hold the lock during the write, so that closing waits for it.
         let is_closed = self.fence.is_closed.read();
         if *is_closed {
             return Err(StoreError::Closed);

@@ -1,4 +1,5 @@
-//! A request that is passed on to another region is answered while any node of that region serves.
+//! Tests that a request forwarded to another region succeeds as long as any node in that region is
+//! serving.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -73,7 +74,7 @@ async fn nodes_that_stop_do_not_refuse_for_their_region() {
     .await;
 
     let (way, read) = (Way::new(eu, "the home"), read());
-    // Whichever is best is asked first, and stops before the others.
+    // Stop the nodes in the order in which they are tried.
     for connection in us.context().connections(&eu) {
         let response = us.region().execute_in(&way, &read, read.timeout).await.unwrap();
         assert!(response.result.is_ok() && response.region == eu, "{response:?}");

@@ -1,4 +1,5 @@
-//! The groups of a node in a region of several: made before the region serves, started when it can.
+//! Builds the Raft groups of a node in a multi-node region. The groups are started later, once the
+//! region can serve requests.
 
 use std::sync::Arc;
 
@@ -15,7 +16,7 @@ use crate::storage::partition::ReadError;
 use crate::wire::keys::meta;
 use crate::wire::raft::decode_stamp;
 
-/// The groups of this node's partitions; none where it has its region to itself.
+/// Builds the Raft groups for this node's partitions. Returns `None` in a single-node region.
 pub(super) fn make_groups(
     cluster: &ClusterConfig,
     context: &Arc<NodeContext>,

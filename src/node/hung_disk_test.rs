@@ -1,4 +1,5 @@
-//! The disk of a node hangs while its process runs on, in a region over QUIC: it is heard as ever, and must not keep what it leads.
+//! Tests, over QUIC, that a node with a hung disk loses its leaderships even though it keeps
+//! sending heartbeats.
 
 use std::sync::mpsc;
 use std::time::Duration;
@@ -11,10 +12,10 @@ use crate::model::placement::partition_of;
 use crate::node::partial_test::World;
 use crate::ports::store::{Durability, WriteSet};
 
-/// What a machine may take that has other things to do.
+/// Generous enough for a heavily loaded machine.
 const TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Waits until one of these nodes leads a partition, and gives it.
+/// Waits until one of `nodes` leads `partition` and returns its index.
 async fn leader_among(world: &World, nodes: &[usize], partition: PartitionId) -> usize {
     let deadline = Instant::now() + TIMEOUT;
     loop {
@@ -41,7 +42,7 @@ async fn others_lead_what_a_node_has_led_whose_disk_hangs_and_it_catches_up_when
     let mut led: Vec<PartitionId> = partitions.ids().collect();
     led.retain(|partition| context.groups.leads(*partition));
 
-    // The thread that writes calls it, and writes nothing before it returns.
+    // The callback runs on the committer thread, so it blocks all writes until it returns.
     let (goes_on, hangs) = mpsc::channel::<()>();
     let hang = move |_| {
         let _ = hangs.recv();
@@ -55,7 +56,7 @@ async fn others_lead_what_a_node_has_led_whose_disk_hangs_and_it_catches_up_when
         .done(others[0], "PUT /v1/data/shop/registers/k", "after")
         .await;
     assert_eq!(context.health.look(context).state, RegionState::Unhealthy);
-    // It knows whom to ask, though its own part in the group cannot tell.
+    // The node must find the new leader even though its local Raft group is stalled.
     let own = context.identity.node;
     let is_deposed = context.groups.wait_until(partition, |view| {
         let leader = view.leader.filter(|(leader, _)| *leader != own);

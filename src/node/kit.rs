@@ -1,6 +1,8 @@
-//! What tests and the fuzzer start real nodes on: a store in memory, the time of the runtime, a network on which nobody is. Without
-//! threads and sockets, so that time may stand still (`start_paused`) and nothing waits for a busy machine. Tests replace the ports
-//! that are to make faults, and nothing behind them.
+//! Ports for running real nodes in tests and the fuzzer: an in-memory store, the Tokio clock and a
+//! network without peers.
+//!
+//! They use no threads or sockets, so tests can pause time (`start_paused`) and are unaffected by
+//! machine load. Tests inject faults by replacing individual ports, never the code that uses them.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -28,7 +30,7 @@ use crate::ports::store::{Committer, Completion, Durability, Store, WriteSet};
 use crate::storage::partition::all_filled;
 use crate::storage::{ExpectedIdentity, MemoryChunks, MemoryStore, check_or_create, read};
 
-/// Begins in June 2025.
+/// A clock driven by Tokio's time, starting in June 2025.
 struct RuntimeClock(Instant);
 
 impl Clock for RuntimeClock {
@@ -41,7 +43,8 @@ impl Clock for RuntimeClock {
     }
 }
 
-/// Writes in the task that submits: time that stands still waits for no thread.
+/// Writes synchronously in the submitting task, because paused time does not wait for other
+/// threads.
 struct WriteAtOnce(Arc<dyn Store>);
 
 impl Committer for WriteAtOnce {
@@ -50,7 +53,7 @@ impl Committer for WriteAtOnce {
     }
 }
 
-/// Nobody is there.
+/// A network on which dialing and accepting never complete.
 pub(crate) struct Nowhere;
 
 #[async_trait]
@@ -66,7 +69,7 @@ impl Network for Nowhere {
     async fn shutdown(&self) {}
 }
 
-/// Ports of a node that is alone in the world.
+/// Returns the ports for an isolated node backed by `store`.
 pub(crate) fn ports_on(store: &Arc<MemoryStore>) -> NodePorts {
     let clock = Arc::new(RuntimeClock(Instant::now()));
     NodePorts {
@@ -82,7 +85,7 @@ pub(crate) fn ports_on(store: &Arc<MemoryStore>) -> NodePorts {
         blocking: BlockingWork::AtOnce,
         raft_entries_kept: limits::RAFT_ENTRIES_KEPT,
         begin_empty: false,
-        // Else it would ask the other regions first.
+        // Skips confirming the replica ID with other regions.
         is_named: true,
         new_incarnation: false,
         tracing: TraceOptions::default(),
@@ -91,7 +94,7 @@ pub(crate) fn ports_on(store: &Arc<MemoryStore>) -> NodePorts {
     }
 }
 
-/// What a node shows where nobody looks.
+/// Returns a stub surface that discards metrics.
 pub(crate) fn surface() -> NodeSurface {
     let until = SystemTime::now() + Duration::from_secs(3600);
     NodeSurface {
@@ -106,7 +109,6 @@ pub(crate) fn surface() -> NodeSurface {
     }
 }
 
-/// Starts a node of a cluster.
 pub(crate) async fn start(
     cluster: &ClusterConfig,
     node: &str,
@@ -128,7 +130,7 @@ pub(crate) async fn start(
     let identity =
         check_or_create(store.as_ref(), folder, &expected).expect("the store belongs to this node");
     if is_new {
-        // The only node of a region would ask the other regions whether there are data.
+        // Otherwise a single-node region would first query other regions for data to resync.
         let filled = all_filled(cluster.partitions, true);
         let written = store.write(&[filled], Durability::Synced);
         written.expect("the store is writable");

@@ -1,5 +1,6 @@
-//! The metrics of one node: what is counted as it happens, and what its tables show when somebody asks. Each node has its own,
-//! since several may run in one process. docs/metrics.md lists all of them, which a test checks.
+//! Node metrics, either recorded as events occur or read from node state at scrape time. Metrics
+//! are per node because one process can run several nodes. A test checks that docs/metrics.md lists
+//! them all.
 
 use std::collections::BTreeMap;
 use std::time::SystemTime;
@@ -29,12 +30,12 @@ use crate::wire::namespace::policy_name;
 
 const COMMIT_SETS: [u64; 10] = powers(1, 2);
 const COMMIT_BYTES: [u64; 10] = powers(256, 4);
-/// From 0.1 ms to seconds.
+/// Commit latency buckets, from 0.1 ms to about 3 seconds.
 const COMMIT_MICROS: [u64; 16] = powers(100, 2);
-/// From a heartbeat's interval to hours.
+/// Replication lag buckets, from 50 ms to almost 2 hours.
 const LAG_MS: [u64; 18] = powers(50, 2);
 
-/// What is counted as it happens.
+/// Metrics that are recorded as events occur.
 pub(super) struct NodeMetrics {
     requests: RequestTable,
     commit_sets: Histogram,
@@ -68,7 +69,7 @@ impl CommitObserver for NodeMetrics {
         if !report.written {
             self.commit_failures.note();
         }
-        // These tell what one fsync costs and carries: what goes without one would hide that.
+        // These histograms describe fsync cost and batch size, so unsynced writes would skew them.
         if report.durability == Durability::Synced {
             self.commit_bytes.note(report.bytes as u64);
             self.commit_sets.note(report.sets as u64);
@@ -88,7 +89,7 @@ impl LagObserver for NodeMetrics {
 }
 
 impl NodeMetrics {
-    /// All metrics as text, as of now.
+    /// Renders the current value of every metric as OpenMetrics text.
     pub(super) fn render(
         &self,
         context: &NodeContext,
@@ -241,7 +242,7 @@ fn show_batches(page: &mut Page, context: &NodeContext) {
         .counters("breaches", breaches);
 }
 
-/// Causes a look.
+/// Runs a health check and renders its results.
 fn show_health(page: &mut Page, context: &NodeContext) {
     let report = context.health.look(context);
     let states =
@@ -279,7 +280,7 @@ fn show_repairs(page: &mut Page, context: &NodeContext) {
         .gauge("partitions_damaged", damaged);
 }
 
-/// What waits, what was not admitted, and which conflicts were settled.
+/// Renders admission, conflict and partition restart metrics.
 fn show_work(page: &mut Page, context: &NodeContext) {
     let admissions = &context.admissions;
     page.about("Admitted requests in flight")
@@ -296,9 +297,9 @@ fn show_work(page: &mut Page, context: &NodeContext) {
         .counters("admission_refusals", refused);
     let conflicts = context.conflicts.all().map(|(resolved, count)| {
         let (policy, reason) = match resolved {
-            // Fields of maps have no policy: their type decides.
+            // Map fields have no conflict policy. Their CRDT determines the outcome.
             Resolved::Lost(reason @ LossReason::ConcurrentField) => ("merge", reason.name()),
-            // Registers lose under this one alone.
+            // Register versions lose only under `lww`.
             Resolved::Lost(reason) => ("lww", reason.name()),
             Resolved::Kept(policy) => (policy_name(policy), "kept"),
         };
@@ -310,7 +311,8 @@ fn show_work(page: &mut Page, context: &NodeContext) {
         .counter("partition_restarts", context.failures.restarts());
 }
 
-/// A node without an `auth.key` knows no keys, and refuses none for their age.
+/// Renders the time until access keys are rejected as stale. Without `auth.key`, the node has no
+/// access keys and reports NaN.
 fn show_keys(page: &mut Page, context: &NodeContext) {
     let auth_key = context.access.rules.auth_key.as_ref();
     let good_for = auth_key.and_then(|_| context.keys_good_for());
@@ -363,7 +365,7 @@ fn show_partitions(page: &mut Page, context: &NodeContext) {
         .gauge("hlc_ahead_seconds", ahead as f64 / 1e6);
 }
 
-/// Whoever sees metrics must not learn the names of namespaces: only how near to its end one is.
+/// Renders only the highest quota utilization, because metrics must not reveal namespace names.
 fn show_quotas(page: &mut Page, context: &NodeContext) {
     let quotas = context.namespaces.quotas().into_iter();
     let ratios = quotas.map(|(namespace, quota)| quota.used_ratio(context.usage.in_region(&namespace)));
@@ -371,7 +373,7 @@ fn show_quotas(page: &mut Page, context: &NodeContext) {
         .gauge("quota_used_ratio", ratios.fold(0.0, f64::max));
 }
 
-/// The nodes of the region, and the groups of its partitions.
+/// Renders metrics for the region's nodes and Raft groups.
 fn show_groups(page: &mut Page, context: &NodeContext) {
     let (region, own) = (overview(context), context.identity.node);
     let held = context.groups.held(context.identity.partitions.ids());
@@ -402,7 +404,8 @@ fn show_groups(page: &mut Page, context: &NodeContext) {
         .counter("replicas_discarded", counts.discarded_replicas.get());
 }
 
-/// Of a store that cannot be asked nothing is shown; `status` says what is wrong.
+/// Renders storage engine metrics. They are omitted if the store is unavailable, and `status`
+/// reports the cause.
 fn show_store(page: &mut Page, store: &RocksStore) {
     let Ok(stats) = store.engine_stats() else { return };
     page.about("Free bytes on the data volume")
@@ -427,7 +430,7 @@ fn timestamp(time: SystemTime) -> u64 {
     since_1970.unwrap_or_default().as_secs()
 }
 
-/// Where clients get plain HTTP nothing ends.
+/// Renders HTTPS certificate metrics. The expiry is NaN for plain HTTP.
 fn show_https(page: &mut Page, https: Option<&HttpsCertificate>) {
     let expires = https.map_or(f64::NAN, |certificate| timestamp(certificate.expires()) as f64);
     page.about("Expiry of the HTTPS certificate as a Unix timestamp; NaN if HTTPS is disabled")

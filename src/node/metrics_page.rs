@@ -1,19 +1,19 @@
-//! The text of metrics, in the format of OpenMetrics. It is written directly: all that is shown is kept elsewhere, and a registry
-//! would hold a copy of it.
+//! OpenMetrics text encoder. Metrics are written directly from node state, which a registry would
+//! only duplicate.
 
 use std::fmt::{Display, Write as _};
 
 use crate::context::counts::Histogram;
 
-/// The metrics of a node, as far as they are written.
+/// Builder for a node's OpenMetrics output.
 pub(super) struct Page {
     text: String,
-    /// The labels that all samples have.
+    /// Labels attached to every sample.
     own_labels: String,
     help: &'static str,
 }
 
-/// A label as it stands behind others.
+/// Formats a label with a leading comma, for appending to a label list.
 pub(super) fn label(name: &str, value: &str) -> String {
     format!(",{name}={value:?}")
 }
@@ -27,7 +27,7 @@ impl Page {
         }
     }
 
-    /// Says what the next metric means.
+    /// Sets the help text of the next metric.
     pub(super) fn about(&mut self, help: &'static str) -> &mut Self {
         self.help = help;
         self
@@ -49,12 +49,13 @@ impl Page {
         self.write_all(name, "counter", "_total", samples);
     }
 
-    /// What has no value but its labels.
+    /// Writes an info metric, which carries only labels.
     pub(super) fn info(&mut self, name: &str, labels: String) {
         self.write_all(name, "info", "_info", [(labels, 1)]);
     }
 
-    /// `per_unit` of what was noted are one unit of the metric: a million, where microseconds were noted and seconds are shown.
+    /// Writes histograms, dividing recorded values by `per_unit`. For example, `1e6` exports
+    /// microseconds as seconds.
     pub(super) fn histograms<'a>(
         &mut self,
         name: &str,
@@ -75,7 +76,7 @@ impl Page {
         }
     }
 
-    /// The whole text.
+    /// Appends the EOF marker and returns the text.
     pub(super) fn finish(mut self) -> String {
         self.text.push_str("# EOF\n");
         self.text
@@ -96,7 +97,7 @@ impl Page {
 
     fn begin(&mut self, name: &str, kind: &str) {
         let help = self.help;
-        // Writing into a string does not fail.
+        // Writing to a `String` cannot fail.
         let _ = writeln!(
             self.text,
             "# HELP atoll_{name} {help}.\n# TYPE atoll_{name} {kind}"

@@ -1,5 +1,6 @@
-//! The composition root: puts a node together from its configuration, runs it, stops it. Nothing below knows how the
-//! parts are chosen; simulation puts the same parts on other ports.
+//! The composition root, which assembles a node from its configuration, runs it and stops it. Lower
+//! layers do not depend on the choice of port implementations, so the simulator can run the same
+//! components.
 
 mod access;
 mod actors;

@@ -1,4 +1,4 @@
-//! The metrics of the bytes of objects.
+//! Metrics for object data.
 
 use crate::context::NodeContext;
 use crate::model::lifecycle::Ended;

@@ -1,4 +1,5 @@
-//! The bytes of objects on real nodes: of one that is alone, and of two regions over QUIC, one of which has three nodes.
+//! Tests object data on real nodes: a single node, and two regions over QUIC, one of which has
+//! three nodes.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -31,7 +32,7 @@ use crate::wire::keys::row::RowKey;
 use crate::wire::manifest;
 use crate::wire::requests::{ChunkRequest, PeerRequest, decode_answer};
 
-/// Where the bytes are, and how many things the row names.
+/// Returns the storage layout and its number of inline bytes, chunks or manifests.
 fn shape(bytes: &ObjectBytes) -> (&'static str, usize) {
     match bytes {
         ObjectBytes::Inline(bytes) => ("inline", bytes.len()),
@@ -55,7 +56,7 @@ async fn bytes_come_out_as_they_went_in() {
         assert_eq!(shape(&stored.bytes), expected);
         let version = version_of(&stored);
         assert_eq!(version.fault(), None);
-        // The last one begins in one chunk and ends in the next, where there are so many.
+        // The last range crosses a chunk boundary if the object is large enough.
         let (from, to) = (len.min(CHUNK_BYTES_MAX - 1), len.min(CHUNK_BYTES_MAX + 1));
         for range in [0..len, len / 2..len, from..to] {
             let read = site.read("a", &version, range.clone()).await.unwrap();
@@ -160,7 +161,7 @@ async fn bytes_that_no_object_has_any_more_go_after_the_grace_time() {
     sleep(GRACE / 2).await;
     let chunks = || site.node.context().chunks.stored().usage().chunks;
     assert_eq!(chunks(), 3 * 18);
-    // A quarter more than the grace time, all in all.
+    // Brings the total to 1.25 times the grace period.
     sleep(GRACE * 3 / 4).await;
     assert_eq!(chunks(), 18);
     let read = site.read("a", &versions[1], 0..CHUNK_BYTES_MAX * 17).await;
@@ -176,7 +177,7 @@ async fn bytes_that_nobody_has_are_missing_until_somebody_brings_them() {
     assert!(written.await.unwrap());
     let version = version_of(&stored);
     site.disk.damage(&version.chunks()[1]);
-    // The first chunk is right.
+    // The first chunk is intact.
     assert!(site.read("a", &version, 0..5).await.is_ok());
     let lost = site
         .read("a", &version, CHUNK_BYTES_MAX..CHUNK_BYTES_MAX + 5)
@@ -197,7 +198,7 @@ async fn bytes_follow_their_records_and_come_at_once_where_somebody_reads() {
     let sites = two_regions(&certificates).await;
     let [eu @ .., us] = &sites[..] else { unreachable!() };
     let bytes = content("a", 3 * CHUNK_BYTES_MAX);
-    // They cannot get the bytes, only read them where they are.
+    // With full disks, the `eu` nodes can only read the chunks remotely.
     eu.iter().for_each(|site| site.disk.set_full(true));
     let stored = us.store("a", &bytes).await;
     let written = us.put("a", &stored, Consistency::LocalQuorum, Precondition::None);
@@ -205,7 +206,7 @@ async fn bytes_follow_their_records_and_come_at_once_where_somebody_reads() {
     until(async || eu[0].find("a").await.is_some()).await;
     let version = eu[0].find("a").await.unwrap();
     until(async || {
-        // This node may not have found the other region yet.
+        // This node may not be connected to the other region yet.
         let read = eu[0].read("a", &version, 0..bytes.len()).await;
         read.is_ok_and(|read| read == bytes)
     })
@@ -215,13 +216,13 @@ async fn bytes_follow_their_records_and_come_at_once_where_somebody_reads() {
     for site in eu {
         until(async || site.has(&version).await).await;
     }
-    // What a disk has lost comes back.
+    // A corrupt chunk is repaired.
     let lost = version.chunks()[1];
     eu[2].disk.damage(&lost);
     assert!(eu[2].read("a", &version, 0..bytes.len()).await.unwrap() == bytes);
     until(async || eu[2].has(&version).await).await;
 
-    // Other regions only get bytes.
+    // Other regions may read chunks but not write them.
     let (thief, foreign) = (&us.node.context().identity, Bytes::from_static(b"foreign"));
     let from = PeerNode {
         region: thief.region,
@@ -262,9 +263,9 @@ async fn what_is_acknowledged_is_where_it_was_promised() {
         .collect();
     assert_eq!(chunks.has(&named).await.unwrap(), [true; 17]);
 
-    // Another region decides it, and this one shows it.
+    // The home region executes the conditional write, and the result is visible locally.
     let small = eu[2].store("a", &content("b", 5)).await;
-    // It may not have the right yet to act as the home.
+    // Retry until `us` is allowed to act as the home region.
     let replace = async || {
         let replaced = eu[2].put("a", &small, Consistency::LocalQuorum, Precondition::Exists);
         replaced.await.unwrap_or(false)
@@ -284,7 +285,7 @@ async fn what_another_node_still_has_to_get_is_no_garbage() {
     new.disk.set_full(true);
     let chunks = &old.node.context().chunks;
     let (id, _) = chunks.put(Bytes::from_static(b"a").into()).await.unwrap();
-    // As where a partition was taken over by a node that has no room for its chunks.
+    // Simulates a partition that moved to a node with no disk space for its chunks.
     let record = RecordId::new(photos(), RecordType::Object, key("a"));
     let row = RowKey::encode(PartitionId(1), &record.sub_row(null_version()));
     let set_needed = |is_needed: bool| {
@@ -303,7 +304,7 @@ async fn what_another_node_still_has_to_get_is_no_garbage() {
     };
     let collector = Objects::new(Arc::clone(old.node.region()), &options);
     let now = old.node.context().clock.now();
-    // The first look finds that nobody on this node needs it.
+    // The first pass finds that the chunk is unreferenced on this node.
     for _ in 0..3 {
         assert_eq!(collector.collect_once(now).await.unwrap(), 0);
     }

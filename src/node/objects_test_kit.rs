@@ -1,4 +1,5 @@
-//! Nodes that have chunks of objects, for tests: one that is alone, and two regions over QUIC, one of which has three nodes.
+//! Fixtures for object storage tests: a single node, and two regions over QUIC, one of which has
+//! three nodes.
 
 use std::convert::Infallible;
 use std::ops::Range;
@@ -37,7 +38,7 @@ region = [{ id = 'us', node = [{ id = 'us-1', http = 'a:1', quic = 'a:2' }] }]
 [objects]
 garbage_grace_ms = 600000
 ";
-/// `garbage_grace_ms` of a node that is alone.
+/// The `garbage_grace_ms` setting of the single-node fixture.
 pub(super) const GRACE: Duration = Duration::from_secs(600);
 
 const REGIONS: &str = "
@@ -52,7 +53,7 @@ region = [
     { id = 'us', node = [{ id = 'us-1', http = 'd:1', quic = 'd:2' }] },
 ]
 ";
-/// What a machine may take that has other things to do.
+/// Generous enough for a heavily loaded machine.
 pub(super) const TIMEOUT: Duration = Duration::from_secs(60);
 
 pub(super) fn photos() -> Namespace {
@@ -74,7 +75,7 @@ pub(super) fn destination<'a>(bucket: &'a Namespace, key: &'a Key) -> Destinatio
     }
 }
 
-/// So many bytes, of which no two chunks are alike.
+/// Returns `len` pseudorandom bytes derived from `name`, so that all chunks are distinct.
 pub(crate) fn content(name: &str, len: usize) -> Bytes {
     let mut bytes = vec![0; len];
     let mut hasher = blake3::Hasher::new();
@@ -91,7 +92,7 @@ pub(super) fn version_of(stored: &Stored) -> ObjectVersion {
     }
 }
 
-/// Waits until it is so.
+/// Polls until the condition holds. Panics after `TIMEOUT`.
 pub(super) async fn until(is_so: impl AsyncFn() -> bool) {
     let deadline = Instant::now() + TIMEOUT;
     while !is_so().await {
@@ -100,7 +101,7 @@ pub(super) async fn until(is_so: impl AsyncFn() -> bool) {
     }
 }
 
-/// A node, and what has the chunks on its disk.
+/// A node and its in-memory chunk storage.
 pub(super) struct Site {
     pub(super) node: Assembly,
     pub(super) objects: Objects,
@@ -128,7 +129,7 @@ impl Site {
         Self::start(&cluster, "us-1", ports_on(&Arc::default())).await
     }
 
-    /// Takes in what a client sends in pieces.
+    /// Stores `bytes`, streamed in pieces like a request body.
     pub(super) async fn store(&self, name: &str, bytes: &Bytes) -> Stored {
         let pieces = bytes.chunks(300_000);
         let body = stream::iter(pieces.map(|piece| Ok::<_, Infallible>(bytes.slice_ref(piece))));
@@ -153,7 +154,7 @@ impl Site {
         Box::pin(self.objects.execute(request, &admission)).await
     }
 
-    /// Writes the record. Tells whether the condition was met.
+    /// Writes the object's record. Returns whether the precondition held.
     pub(super) async fn put(
         &self,
         name: &str,
@@ -173,7 +174,7 @@ impl Site {
         }
     }
 
-    /// The object as this region shows it.
+    /// Reads the object's current version in this region.
     pub(super) async fn find(&self, name: &str) -> Option<Arc<ObjectVersion>> {
         let query = ObjectQuery::Version {
             bucket: photos(),
@@ -204,7 +205,7 @@ impl Site {
         Ok(read)
     }
 
-    /// Whether all chunks are here that a version names.
+    /// Returns whether this node stores every chunk that `version` directly references.
     pub(super) async fn has(&self, version: &ObjectVersion) -> bool {
         let chunks = self.node.context().chunks.stored();
         let has = chunks.has(&version.chunks()).await.unwrap();
@@ -216,12 +217,13 @@ impl Site {
     }
 }
 
-/// The nodes of `eu`, and behind them that of `us`, which is the home of the bucket.
+/// Starts two regions and creates the bucket. Returns the `eu` nodes, followed by the node of `us`,
+/// the bucket's home region.
 pub(super) async fn two_regions(certificates: &Cluster) -> Vec<Site> {
     start_two_of(REGIONS, certificates).await
 }
 
-/// The same in a cluster whose third region is never there.
+/// Like `two_regions`, with a third region that is configured but never started.
 pub(super) async fn two_of_three_regions(certificates: &Cluster) -> Vec<Site> {
     let third = "region = [{ id = 'za', node = [{ id = 'za-1', http = 'e:1', quic = 'e:2' }] },";
     start_two_of(&REGIONS.replace("region = [", third), certificates).await
@@ -254,7 +256,7 @@ async fn start_two_of(regions: &str, certificates: &Cluster) -> Vec<Site> {
     let knows = |site: &Site| !site.node.region().buckets().is_empty();
     until(async || {
         if !knows(&sites[0]) {
-            // Regions may not have found each other yet.
+            // The regions may not be connected yet.
             let _ = sites[0]
                 .ask(Consistency::LocalQuorum, Action::Configure(create(), None))
                 .await;
@@ -265,7 +267,7 @@ async fn start_two_of(regions: &str, certificates: &Cluster) -> Vec<Site> {
     sites
 }
 
-/// Sends a request over S3, and sends it again while regions have not found each other.
+/// Sends an S3 request, retrying on 503 because the regions may not be connected yet.
 pub(super) async fn ask(site: &Site, target: &str, headers: Headers<'_>, body: &Bytes) -> Answered {
     let deadline = Instant::now() + TIMEOUT;
     loop {
@@ -279,7 +281,7 @@ pub(super) async fn ask(site: &Site, target: &str, headers: Headers<'_>, body: &
 
 pub(super) async fn stop(sites: Vec<Site>) {
     for site in sites {
-        // The last ones cannot agree on anything any more.
+        // The last nodes to stop have no quorum, so keep the deadline short.
         site.node.stop(Instant::now() + Duration::from_secs(2)).await;
     }
 }

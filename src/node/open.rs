@@ -1,4 +1,4 @@
-//! Opening a node's data folder.
+//! Opens a node's data directory.
 
 use std::sync::Arc;
 
@@ -37,9 +37,9 @@ pub(super) async fn open_store(
     };
     let (folder, new_incarnation) = (options.data.clone(), options.new_incarnation);
     // A torn log tail is nearly always an unacknowledged write, but a disk that ignored an fsync
-    // looks the same, so a single-node region starts a new incarnation (decision 0008). The identity
-    // of a Raft member must not change: its region starts new incarnations through Raft (decision 0046).
-    // Opening replays the write-ahead log, which blocks on the disk.
+    // looks the same, so a single-node region starts a new incarnation (decision 0008). The
+    // identity of a Raft member must not change: its region starts new incarnations through Raft
+    // (decision 0046). Opening replays the write-ahead log, which blocks on the disk.
     let opened = tokio::task::spawn_blocking(move || -> Result<OpenedStore, StartError> {
         let (store, report) = RocksStore::open(&folder, config)?;
         let mut identity = check_or_create(&store, &folder, &expected)?;

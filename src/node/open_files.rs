@@ -1,4 +1,4 @@
-//! How many files this process may open, and how many of them are left for connections of clients.
+//! Derives client connection limits from the process's open file limit.
 
 use std::sync::Arc;
 
@@ -8,8 +8,8 @@ use crate::api::server::ConnectionLimits;
 use crate::config::{ClusterConfig, HttpOptions};
 use crate::model::limits;
 
-/// What connections are allowed by the configuration, and by the system to each of so many nodes of this process. Raises the
-/// system's soft limit to the hard one, which whoever runs the process has set.
+/// Returns the configured connection limits, capped by the open file limit divided among `nodes`.
+/// First raises the soft limit to the hard limit set by the operator.
 pub(super) fn connection_limits(cluster: &ClusterConfig, nodes: usize) -> ConnectionLimits {
     let http = &cluster.http;
     let limit = getrlimit(Resource::Nofile);
@@ -24,7 +24,7 @@ pub(super) fn connection_limits(cluster: &ClusterConfig, nodes: usize) -> Connec
             limit.current
         }
     };
-    // None is no limit.
+    // `None` means unlimited.
     let connections = files.map_or(usize::MAX, |files| {
         left_for_connections(files / nodes.max(1) as u64)
     });
@@ -42,13 +42,14 @@ pub(super) fn connection_limits(cluster: &ClusterConfig, nodes: usize) -> Connec
     }
 }
 
-/// What the store does not need of so many files; at least a quarter, since a store that is small needs few.
+/// Returns the file descriptors left after the store's reservation. Connections get at least a
+/// quarter of `files`, because a small store needs few.
 fn left_for_connections(files: u64) -> usize {
     let left = files.saturating_sub(limits::NODE_FILES).max(files / 4);
     usize::try_from(left).unwrap_or(usize::MAX)
 }
 
-/// The configured limits for no more than so many connections: the share of one address stays the same.
+/// Scales the configured limits down to `connections`, preserving the per-address proportion.
 fn within(http: &HttpOptions, connections: usize) -> ConnectionLimits {
     // An eighth is reserved for the overflow area.
     let all = http.max_connections.min(connections - connections / 8);

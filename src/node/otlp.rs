@@ -1,5 +1,5 @@
-//! Spans for an OpenTelemetry collector: OTLP over HTTP, in batches, from a thread of its own. Where the collector does not answer
-//! or is too slow, spans are dropped, and nothing waits for it.
+//! Exports spans to an OpenTelemetry collector in batches, using OTLP over HTTP on a dedicated
+//! thread. If the collector is slow or unreachable, spans are dropped without blocking the node.
 
 use std::time::{Duration, SystemTime};
 
@@ -19,14 +19,14 @@ use crate::model::hlc::WallTime;
 use crate::ports::spans::{FinishedSpan, SpanKind, SpanSink, SpanValue};
 use crate::transport::https::{self, ClientTls, TrustError, http_client};
 
-/// How long the collector may take for a batch.
+/// Timeout for exporting one batch.
 const EXPORT_TIMEOUT: Duration = Duration::from_secs(5);
-/// What is read of its answer, which says how many spans it has refused.
+/// Size limit for the collector's response, which reports the number of rejected spans.
 const ANSWER_BYTES_MAX: usize = 1 << 20;
-/// Where collectors take traces, behind their address.
+/// Path of the OTLP traces API, relative to the collector's endpoint.
 const TRACES_PATH: &str = "/v1/traces";
 
-/// Why spans cannot be exported.
+/// Error returned when the span exporter cannot be started.
 #[derive(Debug, thiserror::Error)]
 pub enum OtlpError {
     #[error("failed to load the CA certificates for the trace collector")]
@@ -35,16 +35,19 @@ pub enum OtlpError {
     Exporter(#[from] opentelemetry_otlp::ExporterBuildError),
 }
 
-/// Exports spans.
+/// A span sink that exports over OTLP.
 pub struct OtlpSink {
     processor: BatchSpanProcessor,
     scope: InstrumentationScope,
 }
 
 impl OtlpSink {
-    /// Exports to the collector at `endpoint`, such as `http://127.0.0.1:4318`, with `tls` where that begins with `https://`. To be called
-    /// on a runtime, which its connections use. The variables `OTEL_*` of the environment add headers and attributes, as with any other
-    /// program.
+    /// Starts exporting to the collector at `endpoint`, such as `http://127.0.0.1:4318`. `tls` is
+    /// used for `https://` endpoints. The standard `OTEL_*` environment variables add headers and
+    /// attributes.
+    ///
+    /// # Panics
+    /// Panics if called outside a Tokio runtime, which the connections run on.
     pub fn start(endpoint: &str, tls: Option<ClientTls>) -> Result<Self, OtlpError> {
         let client = http_client(tls, EXPORT_TIMEOUT);
         let runtime = Handle::current();
@@ -64,7 +67,8 @@ impl OtlpSink {
         })
     }
 
-    /// Sends what is left, and nothing more. Waits for the collector for some seconds at most: not for a thread of the runtime.
+    /// Flushes the remaining spans and stops exporting. May block for several seconds, so it must
+    /// not run on a runtime worker thread.
     pub fn finish(&self) {
         if let Err(error) = self.processor.shutdown() {
             tracing::warn!(%error, "failed to export the remaining spans");
@@ -120,7 +124,8 @@ fn system_time(time: WallTime) -> SystemTime {
     SystemTime::UNIX_EPOCH + Duration::from_micros(time.as_micros())
 }
 
-/// The exporter calls from its own thread, where no runtime is: requests are made on the node's.
+/// HTTP client that runs requests on the node's runtime, because the exporter thread has no
+/// runtime.
 #[derive(Debug)]
 struct OnRuntime {
     client: https::HttpClient,

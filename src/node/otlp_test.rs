@@ -1,4 +1,4 @@
-//! What a collector gets: a tiny one takes batches and decodes them.
+//! Tests OTLP export against a minimal collector that decodes the batches it receives.
 
 use std::sync::{Arc, Mutex};
 
@@ -16,7 +16,7 @@ use crate::ports::spans::SpanValue;
 
 type Batches = Arc<Mutex<Vec<(String, ExportTraceServiceRequest)>>>;
 
-/// Where it listens, and what it gets.
+/// Starts a collector. Returns its URL and the batches it receives.
 async fn collector() -> (String, Batches) {
     let batches = Batches::default();
     let kept = Arc::clone(&batches);
@@ -75,7 +75,7 @@ async fn a_collector_gets_spans_as_they_were() {
     assert_eq!(span.parent_span_id, 9_u64.to_be_bytes());
     assert_eq!(span.start_time_unix_nano, 1_000_000_000);
     assert_eq!(span.end_time_unix_nano, 1_250_000_000);
-    // 2: an error, by the protocol's numbers; so are kinds, of which a server has the second.
+    // In OTLP, status code 2 is an error and span kind 2 is a server span.
     assert_eq!((span.status.as_ref().unwrap().code, span.kind), (2, 2));
     let status = value(&span.attributes, "http.response.status_code");
     assert_eq!(status, Some(Value::IntValue(503)));

@@ -1,5 +1,5 @@
-//! Nodes of a region over QUIC that do not hold every partition answer everything all the same: what they lack they ask of those that
-//! have it.
+//! Tests, over QUIC, that nodes holding only some partitions serve all requests by forwarding to
+//! the other nodes of their region.
 
 use std::ops::ControlFlow;
 use std::sync::Arc;
@@ -43,10 +43,10 @@ use crate::wire::requests::{PeerRequest, decode_answer};
 
 const KEYS: usize = 24;
 const LEVELS: [&str; 4] = ["eventual", "local_quorum", "global_quorum", "strong"];
-/// What a machine may take that has other things to do.
+/// Generous enough for a heavily loaded machine.
 const TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Ports of a node that the others dial.
+/// Returns the ports for a node that communicates with its peers over QUIC.
 pub(super) fn ports_among(
     disk: &Arc<MemoryStore>,
     quic: &Arc<QuicNetwork>,
@@ -128,7 +128,7 @@ impl World {
         answer
     }
 
-    /// What a node answers to another one of the region.
+    /// Executes `request` as if another node in the region had forwarded it.
     async fn asked_by_another(&self, at: usize, request: Request) -> Response {
         let request = PeerRequest::Execute(Box::new(request)).encode();
         let from = PeerNode {
@@ -143,7 +143,8 @@ impl World {
         self.nodes[at].context()
     }
 
-    /// Four nodes, of which the last leads nothing and, but for the partition of the region, holds nothing.
+    /// Starts four nodes. The last node leads no partition and holds only the region group's
+    /// partition.
     async fn with_one_that_holds_nothing() -> Self {
         let world = Self::start(4).await;
         let deadline = Instant::now() + TIMEOUT;
@@ -166,7 +167,7 @@ impl World {
         world
     }
 
-    /// Waits until all nodes have the same rows, of the partitions that they hold.
+    /// Waits until all replicas of each partition have the same rows.
     pub(super) async fn converge(&self) {
         let deadline = Instant::now() + TIMEOUT;
         let is_same = |id: PartitionId| {
@@ -184,7 +185,8 @@ impl World {
         }
     }
 
-    /// Waits until some node leads the region by a lease, for which others must have acknowledged its heartbeats lately.
+    /// Waits until a node holds the lease of the region group, which requires recently acknowledged
+    /// heartbeats.
     async fn is_led_by_lease(&self) {
         let deadline = Instant::now() + TIMEOUT;
         let leads = |node: &Assembly| node.context().groups.leads_by_lease(REGION_GROUP);
@@ -194,7 +196,7 @@ impl World {
         }
     }
 
-    /// What a node does not hold is not even in its store.
+    /// Deletes from each node's store the partitions that the node does not hold.
     fn wipe_what_is_not_held(&self) {
         for (node, disk) in self.nodes.iter().zip(&self.disks) {
             let is_lost = |id: &PartitionId| !node.context().groups.holds(*id);
@@ -216,7 +218,7 @@ impl World {
         }
     }
 
-    /// All pages of a listing, in whatever size they come.
+    /// Asserts that a listing returns every key, with large and small pages.
     async fn list_all(&self, at: usize, level: &str) {
         let expected: Vec<String> = (0..KEYS).map(|key| format!("r{key:02}")).collect();
         for limit in [1000, 5] {
@@ -244,7 +246,7 @@ impl World {
         }
     }
 
-    /// What is about all partitions.
+    /// Asserts that requests spanning all partitions give the same result on every node.
     async fn looks_the_same_everywhere(&self) {
         let mut digests = Vec::new();
         for at in 0..self.nodes.len() {
@@ -252,7 +254,7 @@ impl World {
             assert_eq!(told("/v1/data").await["namespaces"], json!(["shop"]), "at {at}");
             assert_eq!(told("/v1/cluster/conflicts").await["conflicts"], json!([]));
             digests.push(told("/v1/cluster/digest").await);
-            // The namespace has data, wherever that is, so its policy stays.
+            // The conflict policy cannot change while any node has data in the namespace.
             let policy = r#"{"home_region": "eu", "conflict_policy": "siblings"}"#;
             self.ask(at, "PUT /v1/data/shop", &[], policy).await.expect(409);
         }
@@ -260,14 +262,14 @@ impl World {
     }
 
     pub(super) async fn stop(self) {
-        // The last ones cannot agree on anything any more.
+        // The last nodes to stop have no quorum, so keep the deadline short.
         for node in self.nodes {
             node.stop(Instant::now() + Duration::from_secs(2)).await;
         }
     }
 }
 
-/// Records of all types, written at the node that holds nothing.
+/// Writes records of each type through the node that holds no partitions.
 async fn write_some_of_each(world: &World) {
     for key in 0..KEYS {
         let batch = json!({"operations": [
@@ -365,7 +367,7 @@ async fn what_each_node_holds_a_part_of_is_put_together() {
         }
     }
     world.looks_the_same_everywhere().await;
-    // What one of them refuses is refused.
+    // A rejection by any node fails the whole listing.
     let admissions = &world.context(1).admissions;
     let places: Vec<_> = std::iter::from_fn(|| admissions.admit(0, None).ok()).collect();
     let refused = world.get(0, "eventual", "/v1/data/shop/registers").await;
@@ -403,7 +405,7 @@ async fn a_write_has_the_policy_that_the_node_knows_which_has_passed_it_on() {
         ..WriteRequest::new(shop.clone(), key, Precondition::None, Operation::ResetCounter)
     };
     let request = Request::new(shop, Action::Write(Transaction::single(write)));
-    // No node has heard of it, among them the one that leads the partition.
+    // No node has this policy configured, not even the partition leader.
     let answered = timeout(TIMEOUT, async {
         loop {
             for at in 0..3 {
@@ -421,12 +423,12 @@ async fn a_write_has_the_policy_that_the_node_knows_which_has_passed_it_on() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_partition_that_nobody_holds_is_named() {
     let world = World::start(3).await;
-    // It waits until all partitions have begun.
+    // The listing waits until all partitions have started.
     for at in 0..3 {
         let listed = world.get(at, "local_quorum", "/v1/data/shop/registers").await;
         listed.expect(200);
     }
-    // Who has waited in vain is told whom to ask, too.
+    // A timeout response also names the leader.
     let in_an_hour = world.context(0).clock.now().as_micros() + 3_600_000_000;
     let ahead = token("dev", "eu", Hlc::from_wall(WallTime::from_micros(in_an_hour)).0);
     let late = [("atoll-session", &*ahead), ("atoll-timeout-ms", "100")];
@@ -441,7 +443,7 @@ async fn a_partition_that_nobody_holds_is_named() {
     says(&listed, listed.status.as_u16(), "partition 5");
     let digest = world.get(1, "local_quorum", "/v1/cluster/digest").await;
     says(&digest, 503, "partition 5");
-    // Who leads it may get its copy back at any moment: one record is waited for.
+    // A single-record read waits, because the leader could regain its replica at any time.
     let shop = "shop".parse().unwrap();
     let is_there = |key: &Key| partition_of(&shop, key, world.config.partitions) == PartitionId(5);
     let mut keys = (0..).map(|number| Key::new(&format!("k{number}")).unwrap());
@@ -450,7 +452,7 @@ async fn a_partition_that_nobody_holds_is_named() {
     let at = (0..3).find(|at| !leads(at)).unwrap();
     let hurried = world.ask(at, &target, &[("atoll-timeout-ms", "300")], "").await;
     says(&hurried, 504, "this node does not hold or lead partition 5");
-    // Who is asked by another node asks nobody else.
+    // A forwarded request is not forwarded again.
     let keys = Query::Keys {
         namespace: shop.clone(),
         record_type: RecordType::Register,

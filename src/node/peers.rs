@@ -1,4 +1,4 @@
-//! The other regions as the configuration has them, and which of them an operator has paused.
+//! Builds the peer regions from the configuration and the persisted link pauses.
 
 use std::collections::BTreeMap;
 use std::ops::ControlFlow;
@@ -16,7 +16,7 @@ use crate::storage::partition::ReadError;
 use crate::wire::keys::meta;
 use crate::wire::pauses::decode_pause;
 
-/// The other regions, with links to all of their nodes, in the order of the configuration.
+/// Returns the peer regions in configuration order, each with a link to every one of its nodes.
 pub(super) fn peer_regions(
     cluster: &ClusterConfig,
     own: &RegionId,
@@ -41,7 +41,7 @@ pub(super) fn peer_regions(
     cluster.peers_of(own).map(peer).collect()
 }
 
-/// What operators have decided about links: the store remembers it by region.
+/// Loads the persisted pause state of the link to each region.
 pub(super) fn stored_pauses(store: &dyn Store, own: NodeId) -> Result<LinkPauses, StartError> {
     let range = meta::paused_links();
     let mut decisions = Vec::new();

@@ -1,4 +1,4 @@
-//! Keeps HTTP requests waiting while the node goes over to another configuration; at all other times hands them on to `api`.
+//! Forwards HTTP requests to `api`, and queues them while the node reloads its configuration.
 
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -18,19 +18,21 @@ use crate::api::Surface;
 use crate::api::problem::Problem;
 use crate::model::limits;
 
-/// How long a request waits. Making the parts anew takes a second or two.
+/// Maximum time that a request stays queued. A reload normally takes one or two seconds.
 const TIMEOUT: Duration = Duration::from_secs(20);
-/// How often is looked whether those that have gone in are answered.
+/// Interval between checks for in-flight requests while closing.
 const CLOSING_POLL: Duration = Duration::from_millis(10);
 
-/// Hands requests on to the parts inside, `I`.
+/// Forwards requests to a replaceable inner service `I`.
 #[derive(Debug)]
 pub struct ReloadableServer<I = Surface> {
-    /// Each request has a copy of the pointer until it is answered.
+    /// The inner service, or `None` during a reload. Each in-flight request holds a clone of the
+    /// `Arc`.
     inside: RwLock<Option<Arc<I>>>,
-    /// Wakes those that wait in the order in which they came. A `watch` would draw lots, and no simulated run could be repeated.
+    /// Wakes queued requests in arrival order. A `watch` channel randomizes the order, which would
+    /// make simulations nondeterministic.
     opened: Notify,
-    /// For those that wait: as many as are worked on otherwise.
+    /// Limits queued requests to the same number as admitted requests.
     places: Semaphore,
 }
 
@@ -42,7 +44,7 @@ where
         + Sync
         + 'static,
 {
-    /// Open to these parts.
+    /// Creates a server that forwards to `inside`.
     pub fn new(inside: I) -> Arc<Self> {
         Arc::new(Self {
             inside: RwLock::new(Some(Arc::new(inside))),
@@ -51,8 +53,9 @@ where
         })
     }
 
-    /// From now on requests wait. Returns when those that have gone in before are answered, or at the deadline: the parts inside do
-    /// not know of one yet that has only just come.
+    /// Starts queuing new requests, and waits until in-flight requests complete or `deadline`
+    /// passes. The inner service cannot do this itself, because a request that has just arrived is
+    /// not yet admitted.
     pub async fn close(&self, deadline: Instant) {
         let Some(inside) = self.inside.write().take() else {
             return;
@@ -62,7 +65,7 @@ where
         }
     }
 
-    /// From now on they go to these parts, those that wait first.
+    /// Resumes forwarding with a new inner service, starting with the queued requests.
     pub fn open(&self, inside: I) {
         *self.inside.write() = Some(Arc::new(inside));
         self.opened.notify_waiters();
@@ -70,7 +73,7 @@ where
 
     async fn wait_until_open(&self) -> Arc<I> {
         loop {
-            // Before the look: an opening after it is not missed.
+            // Register before checking, so that no wakeup is missed.
             let opened = self.opened.notified();
             if let Some(inside) = self.inside.read().clone() {
                 return inside;
@@ -79,7 +82,7 @@ where
         }
     }
 
-    /// What callers in the process use. What comes from sockets need not be looked up in a router.
+    /// Returns a router for in-process callers. Requests from sockets bypass the router.
     pub fn router(self: &Arc<Self>) -> Router {
         let server = Arc::clone(self);
         Router::new().fallback(move |request: Request| Self::pass(Arc::clone(&server), request))

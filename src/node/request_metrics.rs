@@ -1,5 +1,6 @@
-//! Requests by route, method, level and status, with their latency. Each kind of request has a place in a table, so that
-//! counting one is a few additions: no lock, no allocation, nothing hashed.
+//! Request counts and latencies by route, method, consistency level and status. Each request kind
+//! has a fixed table slot, so recording a request takes a few additions and no locking, allocation
+//! or hashing.
 
 use std::sync::OnceLock;
 
@@ -7,18 +8,18 @@ use crate::api::{ObservedRequest, RequestKind};
 use crate::context::counts::{Counter, Histogram};
 use crate::node::metrics_page::{Page, label};
 
-/// In microseconds: from what a read from memory takes to the longest that a client may wait. The deadline of 5 s is the end of a
-/// range, so that what has hit it is in the next.
+/// Latency buckets in microseconds, from an in-memory read to the maximum request timeout. The
+/// default 5 s timeout is a bucket boundary, so timed-out requests fall into the next bucket.
 const LATENCIES: [u64; 18] = [
     100, 250, 500, 1_000, 2_500, 5_000, 10_000, 25_000, 50_000, 100_000, 250_000, 500_000, 1_000_000,
     2_500_000, 5_000_000, 10_000_000, 30_000_000, 60_000_000,
 ];
 
-/// HTTP knows statuses from 100 to 999, and this surface gives none from 600 on.
+/// Lowest status code counted. The API returns only codes from 100 to 599.
 const STATUS_MIN: u16 = 100;
 const STATUSES: usize = 500;
 
-/// Requests of one kind.
+/// Latency and status counts for one request kind.
 struct Kind {
     latency: Histogram,
     statuses: Box<[Counter]>,
@@ -33,7 +34,7 @@ impl Default for Kind {
     }
 }
 
-/// The requests of a node. Kinds that never came take no room.
+/// Request statistics of a node, allocated on first use for each request kind.
 pub(super) struct RequestTable(Box<[OnceLock<Kind>]>);
 
 impl Default for RequestTable {
@@ -53,7 +54,7 @@ impl RequestTable {
         }
     }
 
-    /// Those that came, with their labels.
+    /// Returns the labels and statistics of each request kind seen so far.
     fn kinds(&self) -> impl Iterator<Item = (String, &Kind)> {
         let places = self.0.iter().enumerate();
         places.filter_map(|(place, counts)| {

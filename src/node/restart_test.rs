@@ -1,4 +1,5 @@
-//! A partition whose actor fails is started again; one that fails time and again is stopped, and the others go on.
+//! Tests that a failed partition actor is restarted, and that repeated failures stop only that
+//! partition.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -25,7 +26,7 @@ use crate::ports::store::{Durability, Family, Store, StoreError, StoreView, Visi
 use crate::storage::{FailedWrite, MemoryStore};
 use crate::wire::messages::RewindReason;
 
-/// Fails whoever tells it something: stands for any bug of a partition.
+/// Panics on every receipt, to simulate a bug in a partition.
 struct Fatal;
 
 impl Receipts for Fatal {
@@ -68,7 +69,7 @@ fn partition(assembly: &Assembly, key: &str) -> PartitionHandle {
 /// Makes the actor of a partition panic.
 fn break_down(handle: &PartitionHandle) {
     let region: RegionId = "eu".parse().unwrap();
-    // It depends on what nobody has and claims to be of this region: it is refused, and the sender is told.
+    // The partition rejects this invalid commit and panics while sending the receipt.
     let record = RecordId::new("shop".parse().unwrap(), RecordType::Set, Key::new("s").unwrap());
     let member = SubKey::new("m").unwrap();
     let commit = Commit {
@@ -145,7 +146,7 @@ async fn a_partition_that_fails_goes_on_with_what_is_stored_and_the_others_notic
         put_until_made(&assembly, "a").await;
         assert_eq!(context.failures.restarts(), failures as u64);
         assert_eq!(context.partitions.view(handle.partition()).stopped, None);
-        // No seq was given out twice, and none was left out.
+        // No sequence number was reused or skipped.
         let own = context.name.replica();
         let seq = context.partitions.view(handle.partition()).vector.get(&own);
         assert_eq!(seq, failures as u64 + 1);
@@ -162,7 +163,7 @@ async fn a_partition_that_fails_goes_on_with_what_is_stored_and_the_others_notic
     tokio::time::timeout(Duration::from_secs(30), stopped)
         .await
         .unwrap();
-    // Whoever gives its copy up waits for nobody.
+    // Dropping the replica of an abandoned partition must not block.
     assert!(!handle.leave().await && handle.is_abandoned());
     let (status, text) = call(&assembly, "PUT", "a").await;
     assert_eq!(status, StatusCode::SERVICE_UNAVAILABLE);
@@ -180,7 +181,7 @@ async fn a_bug_that_shows_in_the_task_of_a_client_fails_the_partition_and_not_th
         let fails = partition == broken && is_due.swap(false, Ordering::Relaxed);
         assert!(!fails, "injected partition panic");
     }));
-    // Nothing is there, so nothing has to be written: all of it is done in the client's task.
+    // Deleting a missing key writes nothing, so the request runs entirely in the client's task.
     assert_eq!(call(&assembly, "DELETE", "a").await.0, StatusCode::NO_CONTENT);
     put_until_made(&assembly, "a").await;
     assert_eq!(context.failures.restarts(), 1);
@@ -191,7 +192,8 @@ async fn a_partition_that_fails_after_a_write_of_unknown_outcome_is_loaded_only_
     let store = Arc::new(MemoryStore::new());
     let assembly = start_on(&store).await;
     let handle = partition(&assembly, "a");
-    // It has landed, but nobody can see that before the store is reopened, and a full disk keeps that from happening.
+    // The write reaches the disk but is not visible until the store is reopened, which the full
+    // disk prevents.
     store.fail_next_writes(1, FailedWrite::Landed);
     let (status, text) = call(&assembly, "PUT", "a").await;
     assert_eq!(status, StatusCode::SERVICE_UNAVAILABLE);
@@ -208,7 +210,7 @@ async fn a_partition_that_fails_after_a_write_of_unknown_outcome_is_loaded_only_
     assert_eq!(seq, 2, "the sequence number of the persisted write was reused");
 }
 
-/// Panics when it is to recover for the first time.
+/// A store that panics on the first call to `recover`.
 struct Fragile {
     inner: Arc<MemoryStore>,
     has_panicked: AtomicBool,

@@ -1,4 +1,4 @@
-//! What a scrub could not read does not count as sound.
+//! Tests that a scrub never reports an unreadable partition as healthy.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -31,7 +31,7 @@ async fn what_cannot_be_read_is_reported_until_it_can_and_is_damage_where_the_di
         assert_eq!((found.unread.len(), found.damaged.len()), (4, damaged), "{error}");
         assert!(found.unread.values().all(|why| why.contains(&error.to_string())));
 
-        // Long before the next round.
+        // The retry happens long before the next scheduled scrub.
         store.set_view_error(None);
         tokio::time::sleep(Duration::from_secs(30)).await;
         let found = node.region().scrub();

@@ -1,5 +1,5 @@
-//! The ports of a node for its clients: that of HTTP, and that of S3 where it serves it. Both lead to the same parts of the node, which tell the
-//! protocols apart by a mark.
+//! A node's client-facing listeners for HTTP and, optionally, S3. Both forward to the same service,
+//! which distinguishes the protocols by a request extension.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -16,7 +16,7 @@ use crate::node::open_files::connection_limits;
 use crate::node::reloadable_server::ReloadableServer;
 use crate::node::start_error::{StartError, part};
 
-/// Ports that nobody serves yet.
+/// Listeners that are bound but not yet serving.
 pub(super) struct Listeners {
     http: TcpListener,
     s3: Option<TcpListener>,
@@ -32,19 +32,20 @@ impl Listeners {
         Ok(Self { http, s3 })
     }
 
-    /// Where HTTP is served.
+    /// Returns the bound address of the HTTP listener.
     pub(super) fn http_address(&self) -> Result<SocketAddr, StartError> {
         part("the HTTP listener", self.http.local_addr())
     }
 
-    /// How many connections each may have, where so many nodes share the files of this process.
+    /// Returns the connection limits for each listener, when `nodes` nodes share the process's open
+    /// file limit.
     pub(super) fn limits(&self, cluster: &ClusterConfig, nodes: usize) -> ConnectionLimits {
         let count = 1 + usize::from(self.s3.is_some());
         connection_limits(cluster, nodes * count)
     }
 }
 
-/// What serves them.
+/// The running HTTP and S3 servers.
 pub(super) struct Servers(Vec<Server>);
 
 impl Servers {
@@ -68,7 +69,7 @@ impl Servers {
         Self(std::iter::once(http).chain(s3).collect())
     }
 
-    /// Other limits from now on, as [`Listeners::limits`].
+    /// Recomputes the connection limits as [`Listeners::limits`] does, and applies them.
     pub(super) fn set_limits(&self, cluster: &ClusterConfig, nodes: usize) {
         let limits = connection_limits(cluster, nodes * self.0.len());
         for server in &self.0 {
@@ -76,17 +77,17 @@ impl Servers {
         }
     }
 
-    /// See [`Server::leave`].
+    /// Calls [`Server::leave`] on every server.
     pub(super) fn leave(&self) {
         self.0.iter().for_each(Server::leave);
     }
 
-    /// See [`Server::stop`].
+    /// Calls [`Server::stop`] on every server.
     pub(super) fn stop(&self) {
         self.0.iter().for_each(Server::stop);
     }
 
-    /// See [`Server::finish`].
+    /// Calls [`Server::finish`] on every server.
     pub(super) async fn finish(self, deadline: Instant) {
         for server in self.0 {
             server.finish(deadline).await;
@@ -94,7 +95,7 @@ impl Servers {
     }
 }
 
-/// The first address of a name.
+/// Resolves `address` and returns the first result.
 pub(super) async fn resolve(address: &HostPort) -> Result<SocketAddr, StartError> {
     let text = address.to_string();
     let not_found = |source| StartError::Resolve {

@@ -30,34 +30,37 @@ use crate::storage::{CommitterThread, FileChunks, Identity, RocksStore, permissi
 use crate::transport::certificates::{CertificateFolder, HttpsCertificate, NodeName};
 use crate::transport::{BindError, QuicConfig, QuicNetwork};
 
-/// How long a port of this node itself may still be in use.
+/// Time that a reload waits for the node's QUIC port to be released.
 const PORT_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// What a node is started with, besides the cluster's configuration.
+/// Node startup options that are not part of the cluster configuration.
 #[derive(Clone)]
 pub struct NodeOptions {
     pub region: RegionId,
     pub node: NodeId,
-    /// Its data folder; created if missing.
+    /// Data directory. Created if missing.
     pub data: PathBuf,
-    /// Where `ca.pem`, `NODE.pem` and `NODE.key` are, the files of `[https]`, and `auth.key` if clients are to show keys.
+    /// Directory containing `ca.pem`, `NODE.pem`, `NODE.key`, the `[https]` files and, if clients
+    /// authenticate, `auth.key`.
     pub certificates: PathBuf,
-    /// Added to the system's clock: for drills.
+    /// Offset added to the system clock, for chaos tests.
     pub clock_offset_ms: i64,
-    /// Begin a new incarnation: the disk has lost acknowledged writes, or was restored.
+    /// Forces a new incarnation, after the disk has lost acknowledged writes or been restored.
     pub new_incarnation: bool,
-    /// A new data folder begins with no data, though other regions cannot be asked whether they have any.
+    /// Lets a new data directory start empty, even if other regions are unreachable and may have
+    /// data.
     pub begin_empty: bool,
-    /// Which requests are followed, and who gets their spans.
+    /// Trace sampling and export settings.
     pub tracing: TraceOptions,
-    /// How many nodes share this process, and the files that it may open.
+    /// Number of nodes that share this process and its open file limit.
     pub nodes_in_process: usize,
 }
 
-/// What outlives the parts of a node when these are made anew for another configuration.
+/// Resources that survive a configuration reload.
 struct Ground {
     options: NodeOptions,
-    /// The region makes changes under its name: the store stays open, so that nothing can be set back.
+    /// Whether the region's replica ID is confirmed. The store stays open during a reload, so no
+    /// rollback can invalidate the confirmation.
     is_named: bool,
     store: Arc<RocksStore>,
     chunks: Arc<FileChunks>,
@@ -66,11 +69,11 @@ struct Ground {
     metrics: Arc<NodeMetrics>,
     audit: Arc<AuditLog>,
     configuration: Arc<dyn Configuration>,
-    /// What clients see, where they get HTTPS.
+    /// Certificate presented to clients, if HTTPS is enabled.
     https: Option<Arc<HttpsCertificate>>,
 }
 
-/// The parts of a node, and what they stand on alone.
+/// The components that a reload rebuilds, and their write fence.
 struct Parts {
     assembly: Assembly,
     fence: Arc<Fence>,
@@ -81,9 +84,10 @@ pub struct Node {
     region: RegionId,
     http_address: SocketAddr,
     ground: Ground,
-    /// None only while they are made anew, or when that has failed.
+    /// `None` only during a reload or after a failed reload.
     parts: Option<Parts>,
-    /// What those before may still have on its way to the disk, until that is known to be there.
+    /// Fence of the previous components, retained until their pending writes are known to be
+    /// durable.
     unflushed: Option<Arc<Fence>>,
     server: Arc<ReloadableServer>,
     servers: Servers,
@@ -92,9 +96,11 @@ pub struct Node {
 }
 
 impl Node {
-    /// Starts a node and returns when it serves. `configuration` is what it shows of its configuration; whoever runs the node
-    /// carries out what is wanted there, by [`Self::reload`]. After an error the ports are free; actors that were started end with the
-    /// process.
+    /// Starts a node and returns once it is serving.
+    ///
+    /// `configuration` reports the active configuration and receives reload requests, which the
+    /// caller must apply with [`Self::reload`]. On error, the ports are released, but actors that
+    /// have already started run until the process exits.
     pub async fn start(
         cluster: &ClusterConfig,
         options: NodeOptions,
@@ -108,13 +114,13 @@ impl Node {
                 given: options.region,
             });
         }
-        // Ports first: a node that cannot be reached need not open its store.
+        // Bind first, to fail before opening the store if a port is unavailable.
         let listeners = Listeners::bind(node).await?;
         let http_address = listeners.http_address()?;
         let access = access_rules(cluster, &options, http_address)?;
         let https = https_certificate(cluster, &options)?;
         let network = bind(cluster, &options).await?;
-        // Before the store, which looks at how many files it may open.
+        // This raises the open file limit, which the store reads when it opens.
         let limits = listeners.limits(cluster, options.nodes_in_process);
         permissions::restrict(&options.data);
         let opened = open_store(cluster, &options).await?;
@@ -154,23 +160,28 @@ impl Node {
         })
     }
 
-    /// Goes over to another configuration: the parts of the node are stopped in order and made anew, while its process,
-    /// its store and its HTTP port stay. Requests wait meanwhile. What changes nothing that the data rest on was checked
-    /// ([`ClusterConfig::may_become`]). After an error the node does not serve; it may go back to the configuration of before.
+    /// Applies a new configuration by gracefully stopping and rebuilding the node's components. The
+    /// process, store and HTTP listener stay up, and requests are queued in the meantime. The
+    /// caller must have checked that the change is safe for the stored data
+    /// ([`ClusterConfig::may_become`]).
+    ///
+    /// After an error, the node may not be serving. The caller can then reload the previous
+    /// configuration.
     pub async fn reload(&mut self, cluster: &ClusterConfig) -> Result<(), StartError> {
         let access = access_rules(cluster, &self.ground.options, self.http_address)?;
         let deadline = tokio::time::Instant::now() + self.grace;
         self.server.close(deadline).await;
         if let Some(parts) = self.parts.take() {
             finish_requests(&parts.assembly, self.id(), deadline).await;
-            // What other nodes pass on goes to whoever leads next.
+            // Reject forwarded requests, so that other nodes retry them on the next leader.
             parts.assembly.stop_admitting();
             self.ground.is_named |= parts.assembly.context().name.is_confirmed();
             parts.assembly.stop(deadline).await;
             self.unflushed = Some(parts.fence);
         }
         if let Some(fence) = &self.unflushed {
-            // Whatever has not ended yet writes no more, and what it has written is there when it is read.
+            // Fence off any remaining tasks and flush their writes before the new components read
+            // the store.
             fence.close().await?;
             self.unflushed = None;
         }
@@ -185,7 +196,7 @@ impl Node {
         Ok(())
     }
 
-    /// Reads its configuration again, as the API does when it is asked to.
+    /// Requests a configuration reload on SIGHUP, with the same effect as the reload API.
     pub fn read_files(&self) {
         let Some(parts) = &self.parts else { return };
         let result = parts.assembly.read_configuration();
@@ -212,14 +223,14 @@ impl Node {
         self.region
     }
 
-    /// Where clients on this machine reach it.
+    /// Returns the node's URL for clients on the same machine.
     pub fn url(&self) -> String {
         let scheme = self.ground.https.as_ref().map_or("http", |_| "https");
         format!("{scheme}://{}", self.http_address)
     }
 
-    /// Goes on serving for `[http] drain_ms` while probes say that it should get no more requests: balancers send them
-    /// elsewhere before it stops. To be called before [`Self::stop`], where somebody probes.
+    /// Fails health probes but keeps serving for `[http] drain_ms`, so that load balancers can move
+    /// traffic away. Call this before [`Self::stop`] if the node is behind a load balancer.
     pub async fn drain(&self) {
         if let Some(parts) = self.parts.as_ref().filter(|_| !self.drain.is_zero()) {
             parts.assembly.leave();
@@ -228,7 +239,7 @@ impl Node {
         }
     }
 
-    /// Stops: nothing new is admitted, what was admitted is finished, links are closed, the store is closed.
+    /// Stops admitting requests, finishes in-flight requests, and closes the links and the store.
     pub async fn stop(self) {
         let id = self.id();
         let deadline = tokio::time::Instant::now() + self.grace;
@@ -239,11 +250,11 @@ impl Node {
             parts.assembly.stop(deadline).await;
         }
         self.servers.finish(deadline).await;
-        // What was done last is in the log, too.
+        // Flush the last audit log entries.
         let _ = self.ground.audit.head().await;
         let (committer, store) = (Arc::clone(&self.ground.committer), Arc::clone(&self.ground.store));
         let chunks = Arc::clone(&self.ground.chunks);
-        // Closing waits for the disk. The store itself is closed with its last user.
+        // Closing blocks on disk I/O. The store closes when its last reference is dropped.
         let close = move || {
             chunks.close();
             committer.close();
@@ -268,7 +279,8 @@ impl Ground {
             entropy: Arc::new(SystemEntropy),
             store: fence.store(Arc::<RocksStore>::clone(&self.store)),
             committer: Arc::<Fence>::clone(&fence),
-            // Not behind the fence: what the parts before still put is not in the way of those that take their place.
+            // Chunks need no fence, because late writes by the old components cannot interfere with
+            // the new components.
             chunks: Arc::<FileChunks>::clone(&self.chunks),
             network: Arc::<QuicNetwork>::clone(&network),
             blocking: BlockingWork::Threads,
@@ -292,11 +304,12 @@ impl Ground {
             lag: Arc::<NodeMetrics>::clone(&self.metrics),
             configuration: Arc::clone(&self.configuration),
         };
-        // It may have begun a new incarnation since.
+        // Reread the identity, because a new incarnation may have started since the store was
+        // opened.
         let identity = read_identity(self.store.as_ref(), &self.options.data)?.unwrap_or(self.identity);
         let started = Assembly::start(cluster, &identity, ports, surface).await;
         if started.is_err() {
-            // Connections that were accepted already would keep the port.
+            // Accepted connections would otherwise keep the port bound.
             network.shutdown().await;
         }
         let assembly = started?;
@@ -304,7 +317,8 @@ impl Ground {
     }
 }
 
-/// Goes on with the audit log. While the disk is as full as that writes are refused, it leaves out what it may.
+/// Opens the audit log for appending. Optional entries are dropped while the disk is too full to
+/// accept writes.
 fn audit_log(options: &NodeOptions, store: &Arc<RocksStore>) -> std::io::Result<AuditLog> {
     let store = Arc::downgrade(store);
     let has_room = move || {
@@ -314,7 +328,7 @@ fn audit_log(options: &NodeOptions, store: &Arc<RocksStore>) -> std::io::Result<
     AuditLog::start(&options.data, options.node, Box::new(has_room))
 }
 
-/// Waits until what was admitted is finished, or the deadline.
+/// Waits until all admitted requests complete or `deadline` passes.
 async fn finish_requests(assembly: &Assembly, node: NodeId, deadline: tokio::time::Instant) {
     while assembly.requests_under_way() > 0 && tokio::time::Instant::now() < deadline {
         tokio::time::sleep(Duration::from_millis(10)).await;
@@ -325,7 +339,7 @@ async fn finish_requests(assembly: &Assembly, node: NodeId, deadline: tokio::tim
     }
 }
 
-/// Loads what clients are to see, and goes on reading its files.
+/// Loads the HTTPS certificate, if configured, and watches its files for changes.
 fn https_certificate(
     cluster: &ClusterConfig,
     options: &NodeOptions,
@@ -349,13 +363,13 @@ async fn bind(cluster: &ClusterConfig, options: &NodeOptions) -> Result<Arc<Quic
         region: options.region,
         node: options.node,
     };
-    // TLS alone only says that it is of the authority.
+    // TLS verifies only that the CA issued the certificate, not that it identifies this node.
     own.check(&network.identity(), &quic.certificates)
         .map_err(BindError::from)?;
     Ok(Arc::new(network))
 }
 
-/// The port is given back when the last part that used it has ended, which may be a moment later.
+/// Binds the QUIC port after a reload, retrying until the old components have released it.
 async fn bind_again(cluster: &ClusterConfig, options: &NodeOptions) -> Result<Arc<QuicNetwork>, StartError> {
     let deadline = tokio::time::Instant::now() + PORT_TIMEOUT;
     loop {

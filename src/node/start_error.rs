@@ -1,4 +1,4 @@
-//! Why a node did not start: each says what to do.
+//! Node startup errors.
 
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -14,7 +14,7 @@ use crate::storage::partition::{ReadError, SnapshotError};
 use crate::transport::BindError;
 use crate::transport::certificates::CertificateError;
 
-/// Why a node did not start. Each says what to do.
+/// Error returned when a node fails to start. Messages should state how to fix the problem.
 #[derive(Debug, thiserror::Error)]
 pub enum StartError {
     #[error(transparent)]
@@ -31,27 +31,27 @@ pub enum StartError {
     Identity(#[from] IdentityError),
     #[error("failed to read the data directory")]
     Read(#[from] ReadError),
-    /// The region was bootstrapped without this node, or otherwise than the configuration has it.
+    /// The region was bootstrapped without this node or with a different configuration.
     #[error(transparent)]
     Bootstrap(#[from] BootstrapRegionError),
-    /// The configuration lacks most of the nodes that agree in this region.
+    /// The configuration omits at least half of the region's Raft voters.
     #[error(
         "regions.toml is missing voting members of this region ({}): add them back, and delete \
          them only after `atoll node remove` has completed", .nodes.join(", ")
     )]
     MembersMissing { nodes: Vec<String> },
-    /// The region has one node, which does not have what other regions have yet.
+    /// Nodes were added to a single-node region that has not finished its resync.
     #[error(
         "this region has not finished its resync from the other regions: start it with one node \
          in regions.toml, and add nodes once `atoll status` reports it as healthy"
     )]
     NotFilled,
-    /// A snapshot was being installed when this node stopped, or a copy was being given up, and that cannot be finished now.
+    /// A snapshot install or replica drop was interrupted and cannot be completed.
     #[error("failed to complete an interrupted snapshot install or replica removal in the data directory")]
     Snapshot(#[from] SnapshotError),
     #[error(transparent)]
     Quic(#[from] BindError),
-    /// That of HTTPS.
+    /// The HTTPS certificate cannot be loaded.
     #[error(transparent)]
     Certificate(#[from] CertificateError),
     #[error("cannot resolve {address}; check this node's addresses in regions.toml")]
@@ -72,7 +72,8 @@ pub enum StartError {
     },
     #[error(transparent)]
     AuthKey(#[from] AuthKeyError),
-    /// Nobody has said what strangers may do, and they reach it.
+    /// The node is reachable from other machines, but neither `auth.key` nor `auth.anonymous` is
+    /// set up.
     #[error(
         "node {node} would give admin access to anyone who can reach {address}: create a cluster \
          secret with `atoll key init --dir {folder}`, copy it to every node and restart; or allow \
@@ -88,7 +89,7 @@ pub enum StartError {
     Part { what: String, detail: String },
 }
 
-/// Names the part that failed.
+/// Wraps an error with the name of the component that failed to start.
 pub(super) fn part<T, E: std::error::Error>(what: &str, result: Result<T, E>) -> Result<T, StartError> {
     result.map_err(|error| StartError::Part {
         what: what.to_owned(),

@@ -1,6 +1,7 @@
-//! Where logs go: standard error, as lines for people or as JSON.
+//! Logging to standard error, as text or JSON.
 //!
-//! A thread of its own writes them. Whoever reads them may stand still or be gone, and then lines are lost, and nothing else.
+//! A dedicated thread writes the logs. If the reader stalls or exits, lines are dropped and the
+//! node is otherwise unaffected.
 
 use std::io::IsTerminal as _;
 
@@ -9,31 +10,33 @@ use tracing_subscriber::EnvFilter;
 
 use crate::model::limits;
 
-/// What is logged where `RUST_LOG` does not say: this program's own `info` and others' warnings, without openraft, which warns
-/// of what is usual at elections, and s3s, for which whatever a client is refused is an error.
+/// Filter used if `RUST_LOG` is not set: `info` for Atoll and `warn` for dependencies. Excludes
+/// openraft, which warns during normal elections, and s3s, which logs every rejected request as an
+/// error.
 const FILTER_DEFAULT: &str = "warn,atoll=info,openraft=off,s3s=off";
 
-/// Writes what was logged, when it is dropped: to be held until the process ends.
+/// Guard that flushes buffered log lines when dropped. Hold it until the process exits.
 #[derive(Debug)]
 pub struct Logs {
     _writing: WorkerGuard,
 }
 
-/// What is logged. s3s is silent where nobody has named it: at `debug` it logs requests with their signatures, and which would have been right.
+/// Returns the filter directives for a `RUST_LOG` value. s3s stays off unless explicitly enabled,
+/// because at `debug` it logs both the received and the expected request signatures.
 fn directives(chosen: &str) -> String {
-    // Empty is what is left of a variable that somebody else's variable should have filled.
+    // Treat an empty value as unset. It usually comes from expanding an undefined variable.
     match chosen.trim().is_empty() {
         true => FILTER_DEFAULT.to_owned(),
         false => format!("s3s=off,{chosen}"),
     }
 }
 
-/// Starts logging: lines for people, or JSON objects. `RUST_LOG` chooses what is logged.
+/// Initializes logging as text or JSON, filtered by `RUST_LOG`.
 pub fn init_telemetry(as_json: bool) -> Logs {
     let chosen = std::env::var(EnvFilter::DEFAULT_ENV).unwrap_or_default();
     let filter = EnvFilter::try_new(directives(&chosen));
     let mistake = filter.as_ref().err().map(ToString::to_string);
-    // Colours are for terminals: in files and pipes they would be escape sequences among the words.
+    // Use color only on terminals, to keep escape sequences out of files and pipes.
     let wants_colour =
         std::io::stderr().is_terminal() && std::env::var_os("NO_COLOR").is_none_or(|value| value.is_empty());
     let (writer, writing) = NonBlockingBuilder::default()
@@ -44,13 +47,14 @@ pub fn init_telemetry(as_json: bool) -> Logs {
         .with_ansi(wants_colour)
         .with_env_filter(filter.unwrap_or_else(|_| EnvFilter::new(FILTER_DEFAULT)))
         .with_writer(writer)
-        // It would say so on standard error, and panic where that is what is broken.
+        // Internal errors are printed to standard error, which panics if that stream is broken.
         .log_internal_errors(false)
         .with_target(false);
-    // An error means that logging was started before, as in tests: then it stays as it is.
+    // Initialization fails only if a subscriber is already installed, as in tests. Keep that
+    // subscriber.
     let _ = match as_json {
         false => builder.try_init(),
-        // The innermost span is enough: there is one, of the request that is traced.
+        // The innermost span suffices, because the only span is that of the traced request.
         true => builder.json().with_span_list(false).try_init(),
     };
     if let Some(error) = mistake {

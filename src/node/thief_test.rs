@@ -1,5 +1,5 @@
-//! What somebody can do who has the certificate and the key of one node, and speaks the protocol over QUIC as far as it suits: nothing in the
-//! name of others (decision 0034).
+//! Tests that an attacker who has one node's certificate and private key, and sends arbitrary
+//! protocol messages over QUIC, cannot impersonate other nodes or regions (decision 0034).
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -64,7 +64,7 @@ fn batch(commit: Commit) -> Batch {
     Batch::Plain(Commits { parts })
 }
 
-/// How the thief introduces itself, in a cluster of so many partitions.
+/// Builds the attacker's handshake for a cluster with the given partition count.
 fn hello(node: &str, partitions: u32) -> Introduction {
     Introduction {
         partitions: PartitionCount::new(partitions).unwrap(),
@@ -81,7 +81,8 @@ async fn until(mut is_so: impl FnMut() -> bool) {
     .await;
 }
 
-/// The node of `us`, and somebody who has stolen the certificate of the node of `eu`. That of `ap` is not there.
+/// The `us` node and an attacker with the stolen certificate of the `eu` node. Region `ap` is not
+/// running.
 struct Scene {
     _certificates: Cluster,
     node: Assembly,
@@ -89,7 +90,7 @@ struct Scene {
     thief: Arc<QuicNetwork>,
 }
 
-/// A connection that the thief has made.
+/// A connection opened by the attacker.
 struct Session {
     connection: Arc<dyn Connection>,
     control: Stream,
@@ -100,7 +101,8 @@ impl Scene {
         Self::start_as(true).await
     }
 
-    /// Whether the node knows already that its region may go on under its name, or asks the other regions first.
+    /// Starts the fixture. If `is_named` is `false`, the node must first confirm its replica ID
+    /// with the other regions.
     async fn start_as(is_named: bool) -> Self {
         let config = ClusterConfig::parse("regions.toml", REGIONS).unwrap();
         let (certificates, addresses) = (Cluster::new("dev"), Addresses::default());
@@ -141,14 +143,14 @@ impl Scene {
         let connection = within(self.thief.dial(&self.target)).await.unwrap();
         let hello = Message::Hello(hello("eu-1", 2));
         let mut control = open(connection.as_ref(), &hello).await.unwrap();
-        // It is welcomed, and told what is there.
+        // The node responds with a welcome and its version vectors.
         for expected in ["a welcome", "vectors"] {
             within(next(control.receiver.as_mut(), expected)).await.unwrap();
         }
         Session { connection, control }
     }
 
-    /// The connection that the node makes.
+    /// Accepts the node's outbound connection and completes the handshake.
     async fn dialled(&self) -> Dialled {
         let connection = self.thief.accept().await.unwrap();
         let mut control = connection.accept_stream().await.unwrap();
@@ -163,7 +165,7 @@ impl Scene {
         tokio::spawn(async move {
             while let Ok(mut stream) = connection.accept_stream().await {
                 let told = told.clone();
-                // Some streams are opened long before anything is said on them.
+                // Some streams are opened long before their first message.
                 tokio::spawn(async move {
                     if let Ok(asked) = next(stream.receiver.as_mut(), "a request").await {
                         let _ = told.send((asked, stream));
@@ -177,7 +179,7 @@ impl Scene {
         }
     }
 
-    /// A client adds a member to the set.
+    /// Adds a member to the set through the HTTP API.
     async fn add(&self, member: &str) {
         let body = format!(r#"{{"add": ["{member}"]}}"#);
         let headers = [("content-type", "application/json")];
@@ -186,16 +188,16 @@ impl Scene {
     }
 }
 
-/// A connection that the node has made.
+/// A connection that the node opened to the attacker.
 struct Dialled {
-    /// What the node says first on each stream.
+    /// Each incoming stream with its first message.
     questions: mpsc::UnboundedReceiver<(Message, Stream)>,
-    /// Streams for other things, which stay open.
+    /// Unrelated streams, retained so that they stay open.
     others: Vec<Stream>,
 }
 
 impl Dialled {
-    /// Waits until the node asks so.
+    /// Waits for a stream whose first message is of type `name`.
     async fn asks(&mut self, name: &str) -> (Message, Stream) {
         loop {
             let (asked, stream) = self.questions.recv().await.expect("the connection is open");
@@ -216,7 +218,7 @@ impl Session {
         lane
     }
 
-    /// What the node says to a commit.
+    /// Ships a commit and returns the node's response.
     async fn ship(&self, commit: Commit) -> Message {
         let mut lane = self.lane(commit).await;
         within(next(lane.receiver.as_mut(), "a receipt")).await.unwrap()
@@ -270,7 +272,7 @@ async fn a_thief_relays_nothing_but_what_it_was_asked_for() {
     stream.sender.send(unasked.encode()).await.unwrap();
     until(|| scene.breaches(Breach::ForeignChanges) == 1).await;
     assert_eq!(scene.applied(), VersionVector::new());
-    // It asks again: who made it is not there.
+    // The node fetches from the attacker again because the origin region is down.
     let (_, mut stream) = within(dialled.asks("fetch")).await;
     for answer in [
         Message::Fetched(batch(commit(dot("ap", 1)))),
@@ -407,7 +409,8 @@ async fn a_thief_is_neither_a_node_nor_an_operator_of_another_region() {
         .await;
 }
 
-/// What a node answers to somebody with the certificate of `n3` who stands for election as `n2`; none where the real `n3` has come between.
+/// Uses the certificate of `n3` to request a vote for `n2`, and returns the target's error. Returns
+/// `None` if the real `n3` displaced the connection.
 async fn stand_as_another(thief: &QuicNetwork, target: &DialTarget) -> Option<String> {
     let connection = thief.dial(target).await.ok()?;
     let hello = Message::Hello(hello("n3", 8));

@@ -1,4 +1,5 @@
-//! Uploads in parts over S3 that do not go on where they were begun: in `eu`, or in `us`, which is the home of the bucket.
+//! Tests S3 multipart uploads that continue on a different node or region than they started on. The
+//! regions are `eu` and `us`, the bucket's home region.
 
 use std::time::Duration;
 
@@ -16,21 +17,21 @@ use crate::node::objects_test_kit::{Site, ask, content, photos, stop, two_region
 use crate::ports::clock::Clock as _;
 use crate::transport::test_cluster::Cluster;
 
-/// Begins an upload. Returns its address.
+/// Creates an upload and returns its path and query string.
 async fn begin(site: &Site, key: &str) -> String {
     let target = format!("POST /photos/{key}?uploads");
     let begun = ask(site, &target, &[], &Bytes::new()).await.expect(200);
     format!("/photos/{key}?uploadId={}", texts(&begun, "UploadId")[0])
 }
 
-/// Sends a part. Returns its entity tag.
+/// Uploads a part and returns its entity tag.
 async fn part(site: &Site, upload: &str, number: u32, bytes: &Bytes) -> String {
     let target = format!("PUT {upload}&partNumber={number}");
     let sent = ask(site, &target, &[], bytes).await.expect(200);
     sent.header("etag").to_owned()
 }
 
-/// The list of parts with these entity tags.
+/// Builds a `CompleteMultipartUpload` body from the parts' entity tags.
 fn list(etags: &[&str]) -> Bytes {
     let parts = (1..).zip(etags).map(|(number, etag): (u32, _)| {
         format!("<Part><PartNumber>{number}</PartNumber><ETag>{etag}</ETag></Part>")
@@ -39,7 +40,6 @@ fn list(etags: &[&str]) -> Bytes {
     format!("<CompleteMultipartUpload>{parts}</CompleteMultipartUpload>").into()
 }
 
-/// Completes an upload of parts with these entity tags.
 async fn complete(site: &Site, upload: &str, headers: Headers<'_>, etags: &[&str]) -> Answer {
     ask(site, &format!("POST {upload}"), headers, &list(etags)).await
 }
@@ -56,7 +56,7 @@ async fn an_upload_goes_on_and_is_completed_in_any_region() {
     let listed = ask(&eu[2], &format!("GET {upload}"), &[], &Bytes::new()).await;
     assert_eq!(texts(&listed, "PartNumber"), ["1", "2"], "{listed:?}");
 
-    // Clients whose connection has broken ask once more, and may come to another region.
+    // A client that loses its connection retries, possibly in another region.
     for site in [&eu[0], us, &eu[2]] {
         let done = complete(site, &upload, &[], &[&first, &last]).await.expect(200);
         assert!(texts(&done, "ETag")[0].contains("-2"), "{done:?}");
@@ -94,7 +94,7 @@ async fn an_upload_that_is_completed_twice_at_once_is_one_object() {
         complete(&eu[2], &upload, &is_new, &etags),
         complete(us, &upload, &is_new, &etags)
     );
-    // The second one would find an object, if it were another upload.
+    // The second request passes `If-None-Match` only because it completes the same upload.
     assert_eq!(texts(&one.expect(200), "ETag"), texts(&other.expect(200), "ETag"));
     let upload = begin(us, "lock").await;
     let etag = part(&eu[1], &upload, 1, &bytes).await;
@@ -108,7 +108,7 @@ async fn an_upload_that_the_home_may_complete_is_completed_nowhere_else() {
     let certificates = Cluster::new("dev");
     let mut sites = two_regions(&certificates).await;
     let (is_new, bytes) = ([("if-none-match", "*")], Bytes::from_static(b"mine"));
-    // Else one object would hide the other.
+    // Without versioning, a duplicate object would overwrite the first and go unnoticed.
     let versioning = "<VersioningConfiguration><Status>Enabled</Status></VersioningConfiguration>";
     let target = "PUT /photos?versioning";
     ask(&sites[3], target, &[], &versioning.into()).await.expect(200);
@@ -163,7 +163,7 @@ async fn an_upload_that_is_completed_again_is_answered_when_a_majority_has_its_b
         assert!(us.has(&version).await, "two regions are a majority");
     };
     let making_room = async {
-        // Long enough for an answer that waits for nobody.
+        // Long enough for the request to finish if it wrongly skipped the quorum wait.
         sleep(Duration::from_millis(200)).await;
         us.disk.set_full(false);
     };

@@ -1,7 +1,15 @@
-//! `atoll verify`: reads a whole data folder while its node is stopped, and checks that everything in it agrees: rows
-//! decode and are canonical, digests equal a full scan, namespaces take what is recorded, the listing index and the references to chunks match
-//! the rows, logs have no holes, remembered outcomes are as many as counted and expire, chunks of objects are whole and where their index says.
-//! Tells also which of them are missing or unused.
+//! `atoll verify`: an offline consistency check of a stopped node's data directory.
+//!
+//! Checks that:
+//!
+//! - Rows decode and are canonical.
+//! - Digests and namespace usage match a full scan.
+//! - The listing index and chunk references match the rows.
+//! - Logs have no gaps.
+//! - Idempotency records match their counts and have expiry entries.
+//! - Chunks are intact and at their indexed locations.
+//!
+//! Also reports missing and unreferenced chunks.
 
 use std::collections::BTreeMap;
 use std::ops::ControlFlow;
@@ -30,52 +38,53 @@ use crate::wire::keys::references::{ReferenceKey, Referrer};
 use crate::wire::keys::row::RowKey;
 use crate::wire::values;
 
-/// Findings are not collected without end.
+/// Maximum number of findings to report.
 const FINDINGS_MAX: usize = 100;
 
-/// What was read, and what does not agree.
+/// Counts and inconsistencies from verifying a data directory.
 #[derive(Debug)]
 pub struct VerifyReport {
-    /// Whose folder it is.
+    /// Identity of the node that owns the directory.
     pub identity: Identity,
     /// Rows read.
     pub rows: u64,
-    /// Records that the listing index should and does hold.
+    /// Number of listing index entries expected from the rows.
     pub records: u64,
-    /// References of rows to chunks that there should and do be.
+    /// Number of chunk references expected from the rows.
     pub references: u64,
     /// Log entries read.
     pub log_entries: u64,
-    /// The chunks of objects.
+    /// Results of verifying the object chunks.
     pub chunks: VerifiedChunks,
-    /// What else is wrong; empty if nothing is.
+    /// Inconsistencies other than those in `chunks`.
     pub findings: Vec<String>,
 }
 
-/// Why a folder could not be verified at all.
+/// Error that prevents a data directory from being verified.
 #[derive(Debug, thiserror::Error)]
 pub enum VerifyError {
-    /// There is no folder.
+    /// The data directory does not exist.
     #[error("no data directory found at {0}; specify the directory that was passed to `serve --data`")]
     Missing(PathBuf),
-    /// The folder was never used by a node.
+    /// No node has initialized the directory.
     #[error("{0} is not a node's data directory: it has no identity")]
     NoIdentity(PathBuf),
-    /// It cannot be opened or read.
+    /// The store cannot be opened or read.
     #[error(transparent)]
     Store(#[from] StoreError),
-    /// Its identity cannot be read.
+    /// The node identity cannot be read.
     #[error(transparent)]
     Identity(#[from] IdentityError),
     /// A partition cannot be loaded.
     #[error("failed to load partition {0}")]
     Load(PartitionId, #[source] LoadError),
-    /// A copy that the node has given up cannot be removed.
+    /// An interrupted replica drop cannot be completed.
     #[error(transparent)]
     Drop(#[from] SnapshotError),
 }
 
-/// Verifies the folder of a stopped node, which keeps unused chunks for `garbage_grace`. `progress` is told each partition that is done.
+/// Verifies the data directory of a stopped node that retains unreferenced chunks for
+/// `garbage_grace`. Calls `progress` after each partition.
 pub fn verify(
     folder: &Path,
     garbage_grace: Duration,
@@ -104,7 +113,8 @@ pub fn verify(
             tail.bytes
         ));
     }
-    // A node that was killed may have been in the middle of giving a copy up: it is none any more.
+    // The node may have been killed while dropping a replica. Finish the drop, because the remains
+    // are not a valid replica.
     finish_drops(store.as_ref(), partitions)?;
     for partition in partitions.ids() {
         verify_partition(store.as_ref(), partition, &mut report)?;
@@ -112,7 +122,8 @@ pub fn verify(
     }
     verify_names_count(store.as_ref(), &mut report)?;
     verify_references_count(store.as_ref(), &mut report)?;
-    // A node that runs removes what is unused at its next look; one more is for what that takes.
+    // Allow two garbage collection intervals after the grace period: one for the next pass to start
+    // and one for it to finish.
     let unused_for = garbage_grace + garbage_grace / GARBAGE_LOOKS * 2;
     let now = SystemClock::default().now();
     report.chunks = verify_chunks(folder, &store, unused_for, now, |finding| report.find(finding))?;
@@ -120,7 +131,8 @@ pub fn verify(
 }
 
 impl VerifyReport {
-    /// Whether nothing is wrong. If `is_strict`, nothing may be left to get from other nodes or to remove either.
+    /// Returns whether verification passed. With `is_strict`, missing and unreferenced chunks also
+    /// count as failures.
     #[must_use]
     pub fn is_fine(&self, is_strict: bool) -> bool {
         let left = self.chunks.missing.count + self.chunks.unused.count;
@@ -128,7 +140,7 @@ impl VerifyReport {
     }
 
     fn find(&mut self, finding: String) {
-        // `<`: one place is kept for saying that there are more.
+        // One extra entry marks the list as truncated.
         match self.findings.len() {
             len if len < FINDINGS_MAX => self.findings.push(finding),
             FINDINGS_MAX => self.findings.push("further findings omitted".to_owned()),
@@ -260,7 +272,7 @@ impl RowScan<'_> {
         Ok(())
     }
 
-    /// Compares what the rows of a record sum up to with the listing index.
+    /// Compares the summary computed from the current record's rows with the listing index.
     fn close_record(&mut self) -> Result<(), StoreError> {
         let Some(open) = self.open.take() else {
             return Ok(());
@@ -268,7 +280,7 @@ impl RowScan<'_> {
         self.report.records += u64::from(open.summary.is_some());
         let growth = Growth::of_record(false, open.summary.is_some());
         self.usage.note(&open.id.namespace, growth);
-        // An entry in another place is one too many.
+        // An entry under any other key is caught later by the entry count.
         let place = match &open.summary {
             Some(summary) => NameKey::encode_for(&open.id, summary),
             None => NameKey::encode(&open.id),
@@ -292,14 +304,15 @@ fn decode_row(key: &[u8], bytes: &[u8]) -> Result<(RowKey, Row), DecodeError> {
     Ok((key, row))
 }
 
-/// Each remembered outcome has its place in the order of time, or it would never be forgotten; and all are counted.
+/// Checks that the idempotency record counts are correct, and that every record has the time index
+/// entry it needs to expire.
 fn verify_outcomes(
     store: &dyn Store,
     partition: PartitionId,
     report: &mut VerifyReport,
 ) -> Result<(), VerifyError> {
     let (mut missing, mut unreadable) = (0_u64, 0_u64);
-    // In all, and for each who shares the room.
+    // Record counts in total (`None`) and per owner.
     let mut records = BTreeMap::from([(None, 0_u64)]);
     let range = OutcomeKey::range(partition);
     let mut failed = None;
@@ -400,7 +413,8 @@ fn verify_names_count(store: &dyn Store, report: &mut VerifyReport) -> Result<()
     Ok(())
 }
 
-/// Those of manifests are looked at with the chunks.
+/// Checks the number of chunk references from rows. References from manifests are verified with the
+/// chunks.
 fn verify_references_count(store: &dyn Store, report: &mut VerifyReport) -> Result<(), VerifyError> {
     let (mut references, all) = (0, ReferenceKey::whole_range());
     store.scan(Family::References, &all.from, &all.to, &mut |key, _| {

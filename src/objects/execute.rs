@@ -1,4 +1,5 @@
-//! Has records written and read, for clients that carry no session and expect to read at once what they have written.
+//! Executes record reads and writes for object clients, which have no session token but expect
+//! read-after-write consistency.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -21,10 +22,10 @@ use crate::model::session::Consistency;
 use crate::objects::Objects;
 use crate::ports::clock::Clock as _;
 
-/// How often another region is asked whether it has got bytes.
+/// Interval between checks for whether another region has received an object's chunks.
 const POLL: Duration = Duration::from_millis(50);
 
-/// How long after its timeout a write may still be on its way to a partition leader.
+/// Maximum time after its timeout that a write can still reach a partition leader.
 const DELIVERY_TIME_MAX: Duration = Duration::from_secs(5);
 
 /// Keeps sweeps from removing the chunks of a write if it is dropped before the outcome is known,
@@ -59,8 +60,9 @@ fn may_still_commit(error: &RegionError) -> bool {
 }
 
 impl Objects {
-    /// Executes a write or a read of records. Writes with a condition are decided by the home region of the bucket; all else is done at the
-    /// level of the request, or of the bucket if that has none. At `global_quorum` a region counts when it has the bytes, too.
+    /// Executes a record read or write. Conditional writes go to the bucket's home region. Other
+    /// requests use their own consistency level, or else the bucket's default. At `global_quorum`,
+    /// a region counts toward the quorum only once it also has the object data.
     pub(crate) async fn execute(
         &self,
         request: Request,
@@ -174,8 +176,9 @@ impl Objects {
         Ok(answered.answer)
     }
 
-    /// Waits until a version that was written before has the bytes where the level of its bucket promises them, as [`Self::execute`] does for whoever
-    /// writes one.
+    /// Waits until the data of a previously written version is replicated as the bucket's
+    /// consistency level requires. This is the guarantee that [`Self::execute`] gives for a new
+    /// write.
     pub(crate) async fn confirm_bytes(
         &self,
         bucket: &Namespace,
@@ -192,7 +195,8 @@ impl Objects {
         waiting.await.map_err(RegionError::unavailable)
     }
 
-    /// Waits until a majority of the regions has the bytes of a version. Its record they have already.
+    /// Waits until a majority of regions has the data of a version whose record is already
+    /// replicated.
     async fn wait_for_bytes(
         &self,
         partition: PartitionId,
@@ -215,13 +219,13 @@ impl Objects {
             .iter()
             .map(|peer| self.wait_for_region(peer, partition, chunks));
         let mut asking: FuturesUnordered<_> = asking.collect();
-        // This region is one of them.
+        // The local region counts toward the majority.
         for _ in 1..majority(peers) {
             asking.next().await;
         }
     }
 
-    /// Waits until the node that leads a partition in another region has chunks.
+    /// Waits until the partition's leader in a peer region has all of `chunks`.
     async fn wait_for_region(&self, peer: &Arc<PeerRegion>, partition: PartitionId, chunks: &[ChunkId]) {
         for ids in chunks.chunks(limits::CHUNK_PAGE_MAX) {
             loop {
@@ -232,7 +236,7 @@ impl Objects {
                         .region
                         .which_chunks(&ChunkSource::Link(connection), ids)
                         .await;
-                    // Another number of answers would be none.
+                    // A response of the wrong length is invalid.
                     if has.is_ok_and(|has| has.len() == ids.len() && has.iter().all(|has| *has)) {
                         break;
                     }

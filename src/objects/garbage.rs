@@ -1,5 +1,5 @@
-//! Looks at all chunks of this node from time to time: removes those that nobody needs any more, and finds those that are not any more what was
-//! written.
+//! Periodic scans of this node's chunks: garbage collection of unreferenced chunks, and scrubbing
+//! for corruption.
 
 use std::time::Duration;
 
@@ -11,26 +11,30 @@ use crate::objects::Objects;
 use crate::ports::chunks::ChunkError;
 use crate::ports::clock::Clock as _;
 
-/// Looks in the grace time: garbage goes two of them later at most. Each takes some microseconds for a chunk.
+/// Number of garbage collection passes per grace period. Garbage is removed at most two passes
+/// late. A pass takes a few microseconds per chunk.
 pub(crate) const GARBAGE_LOOKS: u32 = 8;
-/// The first look is so long after a start at most: a node that never runs for hours must get rid of garbage, too.
+/// Maximum delay before the first pass, so that a node that restarts frequently still collects
+/// garbage.
 const FIRST_LOOK: Duration = Duration::from_secs(300);
-/// Bytes that are read again until others have the disk.
+/// Bytes that the scrubber reads between pauses.
 const SCRUBBED_BYTES: u64 = 8 * 1024 * 1024;
-/// For so many times as long as it has read the scrub rests, so that it takes a sixteenth of the disk at most: a terabyte in some hours.
+/// Ratio of pause time to read time. Limits scrubbing to 1/16 of the disk's time, or about a
+/// terabyte every few hours.
 const REST: u32 = 15;
 
 impl Objects {
-    /// For ever.
+    /// Runs garbage collection passes forever.
     pub(super) async fn collect_garbage(&self) {
         let context = self.context();
-        // By the steady time from here on: a clock that is set makes nothing older.
+        // Use monotonic time from here on, so that setting the clock does not age chunks.
         let (now, begun) = (context.clock.now(), context.clock.tick());
         let interval = self.grace / GARBAGE_LOOKS;
         let mut pause = interval.min(FIRST_LOOK);
         loop {
             sleep(std::mem::replace(&mut pause, interval)).await;
-            // What was proposed may still be agreed on, and refers to chunks that no row has needed meanwhile.
+            // Skip the pass while a group has no quorum. A pending proposal may still commit and
+            // reference chunks that appear unreferenced.
             if !context.groups.silence().without_majority.is_empty() {
                 continue;
             }
@@ -48,7 +52,7 @@ impl Objects {
         }
     }
 
-    /// Looks at all chunks once. Tells how many were removed.
+    /// Runs one garbage collection pass and returns the number of chunks removed.
     pub(crate) async fn collect_once(&self, now: WallTime) -> Result<u64, ChunkError> {
         let context = self.context();
         let (mut removed, mut after) = (0, None);
@@ -65,14 +69,15 @@ impl Objects {
             if after.is_none() {
                 break;
             }
-            // As long as it has worked: others get at least half.
+            // Limit the duty cycle to 50%.
             sleep(context.clock.tick().after(begun)).await;
         }
         while context.chunks.stored().compact().await? > 0 {}
         Ok(removed)
     }
 
-    /// Reads all chunks again and again, each time in so long, or longer if there are many. What is damaged is got from others.
+    /// Verifies all chunks once per `interval`, or less often if throttled. Corrupt chunks are
+    /// fetched again from other nodes. Runs forever.
     pub(super) async fn scrub(&self, interval: Duration) {
         let context = self.context();
         let chunks = context.chunks.stored();

@@ -1,8 +1,12 @@
-//! Ends objects, old versions and unfinished uploads once an hour, when [they are over](crate::model::lifecycle).
+//! Hourly expiration of objects, noncurrent versions and incomplete uploads according to [lifecycle
+//! rules](crate::model::lifecycle).
 //!
-//! The home region of a bucket does it, and of an upload the region that has its records; there for each key the node that leads its partition.
-//! Between the look at an object and its end a client may have written it anew, even with the same bytes. So the write names the stamp that was
-//! seen, and changes nothing where another one is there by then.
+//! Objects are expired by the bucket's home region, and uploads by the region that stores their
+//! records. Within that region, each partition leader handles its keys.
+//!
+//! A client may overwrite an object between the scan and the expiration, even with identical data.
+//! The expiration therefore carries the scanned timestamp and has no effect if the timestamp has
+//! changed.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -29,7 +33,8 @@ use crate::objects::Objects;
 use crate::ports::clock::Clock as _;
 
 const INTERVAL: Duration = Duration::from_millis(limits::LIFECYCLE_INTERVAL_MS);
-/// Parts of an upload that are removed with one write, with what the object would have been.
+/// Maximum number of upload parts removed per write. One operation is reserved for part 0, which
+/// holds the upload's metadata.
 const REMOVED_PARTS_MAX: usize = limits::OPERATIONS_PER_REQUEST_MAX - 1;
 
 /// Minimum time between the deletion of a bucket and the abort of its uploads. A deletion that
@@ -39,17 +44,18 @@ const ORPHANED_UPLOAD_DELAY: Duration = Duration::from_millis(limits::REQUEST_TI
 /// Time that other regions get to deliver their latest writes before a page is read.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_millis(limits::REQUEST_TIMEOUT_MS_DEFAULT);
 
-/// Reads the rules of a bucket, which are written as its protocol has them; none where they cannot be read.
+/// Parses a bucket's lifecycle rules from their protocol-specific format. Returns `None` if they
+/// are invalid.
 pub(crate) type ReadRules = fn(&str) -> Option<Vec<Rule>>;
 
-/// A bucket, as far as it was looked through.
+/// Progress of a lifecycle scan through one bucket.
 struct Walk {
     bucket: Namespace,
-    /// Uploads come first, then objects.
+    /// Whether the scan has finished the uploads and moved on to objects.
     is_at_objects: bool,
     after: Option<ObjectPlace>,
     passed: Option<Passed>,
-    /// In the order of [`Ended::ALL`].
+    /// Expiration counts, in the order of [`Ended::ALL`].
     ended: [u64; Ended::ALL.len()],
 }
 
@@ -64,11 +70,11 @@ impl Walk {
         }
     }
 
-    /// The next page. Only keys that begin with `prefix` have objects that may be over.
+    /// Builds the query for the next page. Only objects whose keys start with `prefix` can expire.
     fn listing(&self, versioning: Versioning, prefix: Option<&str>) -> ObjectListing {
         let what = match (self.is_at_objects, versioning) {
             (false, _) => Listed::Uploads,
-            // It has no others, and these stand in the index.
+            // An unversioned bucket has only current versions, which the listing index provides.
             (true, Versioning::Off) => Listed::Objects,
             (true, Versioning::Enabled | Versioning::Suspended) => Listed::Versions,
         };
@@ -84,28 +90,29 @@ impl Walk {
     }
 }
 
-/// By what it is decided.
+/// Inputs to the expiration decisions for one page.
 #[derive(Clone, Copy)]
 struct Terms<'a> {
     rules: &'a [Rule],
     /// Settings that the rules come from. `None` if the bucket was deleted.
     settings: Option<&'a Bucket>,
-    /// The page reflects the writes of all regions, including changed tags and restored versions.
+    /// Whether the page reflects the writes of all regions, including changed tags and restored
+    /// versions.
     is_up_to_date: bool,
     now: WallTime,
 }
 
 impl Objects {
-    /// For ever.
+    /// Runs lifecycle passes forever.
     pub(super) async fn tend_lifecycles(&self, read: ReadRules) {
         let context = self.context();
-        // Nodes that were started together do not look together.
+        // Add jitter, so that nodes that start together do not scan together.
         sleep(Duration::from_millis(
             context.boot_id % limits::LIFECYCLE_INTERVAL_MS,
         ))
         .await;
         loop {
-            // If a clock is wrong, rather too late.
+            // Use the earlier time, so that a wrong clock can only delay expiration.
             self.expire_all(read, context.clock.earlier_time()).await;
             sleep(INTERVAL).await;
         }
@@ -149,21 +156,22 @@ impl Objects {
                 let [objects, old_versions, delete_markers, uploads] = walk.ended;
                 tracing::info!(%region, bucket = %walk.bucket, objects, old_versions, delete_markers, uploads, "applied lifecycle expirations to the bucket");
             }
-            // As long as it has worked: others get at least half.
+            // Limit the duty cycle to 50%.
             sleep(context.clock.tick().after(begun)).await;
         }
     }
 
-    /// Looks at the next page of a bucket, of what this node leads. Tells whether there is more.
+    /// Processes the next page of a bucket in the partitions that this node leads. Returns whether
+    /// more pages remain.
     async fn look_on(&self, walk: &mut Walk, read: ReadRules, now: WallTime) -> Result<bool, RegionError> {
         let context = self.context();
-        // Anew for each page: somebody may change them meanwhile.
+        // Reload the settings for each page, because they can change during the scan.
         let known = context.namespaces.get(&walk.bucket);
         let is_home = known.home_region == Some(context.identity.region);
         let partitions = context.identity.partitions.ids();
         let led: PartitionSet = partitions.filter(|own| context.groups.leads(*own)).collect();
         let is_done_here = (is_home || !walk.is_at_objects) && !led.is_empty();
-        // All buckets have a home, also after they were deleted.
+        // Every bucket has a home region, even after deletion.
         if !is_done_here || known.home_region.is_none() {
             return Ok(false);
         }
@@ -235,7 +243,7 @@ impl Objects {
                 ListedObject::Upload { begun } => {
                     let is_over =
                         |begun: &Version| is_upload_over(terms.rules, key, begun.hlc.wall(), terms.now);
-                    // Of those that have ended parts may be left.
+                    // Completed or aborted uploads may have leftover parts.
                     if let Some(id) = &entry.place.id
                         && (begun.as_ref().is_none_or(is_over)
                             || terms.settings.is_none_or(|bucket| bucket.is_foreign_upload(id)))
@@ -257,15 +265,17 @@ impl Objects {
         Ok(())
     }
 
-    /// Whether that is for this region: clients find the records of an upload in one alone. Where that has left the cluster, the home of the bucket
-    /// does it.
+    /// Returns whether this region is responsible for expiring an upload. Exactly one region serves
+    /// an upload's records. If that region has left the cluster, the bucket's home region takes
+    /// over.
     fn ends_upload(&self, bucket: &Namespace, id: &str) -> bool {
         let known = self.region.namespace(bucket);
         let region = self.region.upload_region(id).filter(|_| !known.writes_at_home);
         region.or(known.home_region) == Some(self.region.region())
     }
 
-    /// Whether all has come from all regions that was written before this version: nothing older can come to light any more when it goes.
+    /// Returns whether every region's writes up to `version` are applied, so that removing the
+    /// version cannot expose an older version that arrives later.
     fn is_settled(&self, bucket: &Namespace, key: &Key, version: Version) -> bool {
         let (context, partition) = (self.context(), self.partition(bucket, key));
         let own = context.identity.region;
@@ -276,8 +286,9 @@ impl Objects {
             .read(partition, |view| view.covers(&earlier, own))
     }
 
-    /// Tells what has ended; none if it stays, since it has other tags than a rule wants, has changed, or is a delete marker that may still have
-    /// something to hide.
+    /// Expires a version and returns the kind of expiration. Returns `None` if the version is
+    /// retained, for example because its tags do not match, it has changed, or it is a delete
+    /// marker that may still need to hide a version.
     async fn expire_version(
         &self,
         bucket: &Namespace,
@@ -333,7 +344,8 @@ impl Objects {
         Ok(has_ended.then(|| candidate.ended()))
     }
 
-    /// Tells whether it was still under way. Else parts were left of it.
+    /// Removes an upload and its parts. Returns `Some` if the upload was still in progress, and
+    /// `None` if only leftover parts remained.
     async fn expire_upload(
         &self,
         bucket: &Namespace,
@@ -357,7 +369,8 @@ impl Objects {
                 return Err(RegionError::unexpected());
             };
             ended = ended.or(found.begun.map(|_| Ended::Upload));
-            // What the object would have been goes first, and the upload with it.
+            // Remove part 0 first. It holds the upload's metadata, so removing it aborts the
+            // upload.
             let numbers = std::iter::once(0).chain(found.parts.iter().map(|part| part.number));
             let removal = Operation::UpdateUpload {
                 set: Vec::new(),
@@ -371,7 +384,7 @@ impl Objects {
         }
     }
 
-    /// Tells whether anything is another than it was.
+    /// Executes a write and returns whether it changed anything.
     async fn change(
         &self,
         bucket: &Namespace,
@@ -391,7 +404,8 @@ impl Objects {
         }
     }
 
-    /// Asks this region and no other one, at `strong` as the home of the bucket; of a listing this node alone, for a part.
+    /// Executes a request without forwarding it to another region. At `strong`, this region must be
+    /// the bucket's home. If `part` is set, lists only those partitions on this node.
     async fn ask(
         &self,
         bucket: &Namespace,
@@ -410,7 +424,7 @@ impl Objects {
             ..Request::new(bucket.clone(), action)
         };
         let admission = self.region.admit(0, None)?;
-        // Boxed: it is large.
+        // Boxed, because the future is large.
         Box::pin(self.execute(request, &admission)).await
     }
 }

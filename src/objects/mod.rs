@@ -1,13 +1,15 @@
-//! Objects, between the protocols and the core: their bytes come in and go out, are got from other nodes, and go when nobody needs them.
+//! The object data layer between the protocols and the core: uploads, downloads, chunk replication
+//! and garbage collection.
 //!
-//! ```text
-//! store, join ──> chunks, on a majority of the nodes that hold the partition ──> execute: the record
-//! open ─────────> chunks of this node, or of others
-//! tend ─────────> gets what rows need (`pull`), removes what nobody needs, reads all again (`garbage`), ends objects by rules (`lifecycle`)
-//! ```
+//! - `store` and `join` write chunks to a majority of the partition's replicas.
+//! - `execute` then writes the record.
+//! - `open` reads chunks from this node or from other nodes.
+//! - Background tasks fetch missing chunks (`pull`), collect garbage and scrub (`garbage`), and
+//!   expire objects (`lifecycle`).
 //!
-//! Bytes are durable before a record refers to them, and stay for the grace time after the last one did (decision 0039). Must not know a
-//! protocol, nor what the bytes are.
+//! Chunks are durable before any record references them, and are retained for the grace period
+//! after the last reference is removed (decision 0039). This module must not depend on a protocol
+//! or interpret object data.
 
 mod availability;
 mod execute;
@@ -36,11 +38,11 @@ pub(crate) use garbage::GARBAGE_LOOKS;
 pub(crate) use reservation::{Destination, UploadKind};
 pub(crate) use upload::{StoreFailure, Stored};
 
-/// The objects of a region, as one of its nodes serves them. Cheap to clone.
+/// A node's handle to the object storage of its region. Cheap to clone.
 #[derive(Clone)]
 pub(crate) struct Objects {
     region: Arc<LocalRegion>,
-    /// How long chunks stay that nobody needs.
+    /// Retention time of unreferenced chunks.
     grace: Duration,
     fetches: Arc<Fetches>,
     reservations: Arc<Reservations>,
@@ -56,7 +58,8 @@ impl Objects {
         }
     }
 
-    /// Does what nobody asks for, for ever. All chunks are read once in each `scrub_interval`, if that is not too much for the disk.
+    /// Runs the background tasks forever. Every chunk is verified once per `scrub_interval`, unless
+    /// disk throttling makes the scrub take longer.
     pub(crate) async fn tend(self, scrub_interval: Duration, read_rules: ReadRules) {
         tokio::join!(
             keep_going("fetching missing chunks", || Box::pin(self.pull())),

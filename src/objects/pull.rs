@@ -1,7 +1,9 @@
-//! Gets the chunks that rows need and this node lacks: new ones as rows come, and all others by a search through the references.
+//! Fetches referenced chunks that are missing on this node. They are discovered as new rows arrive,
+//! and by scanning the reference index.
 //!
-//! In a region of several nodes the one that leads a partition asks other regions, and the others ask that one, so that bytes cross the ocean
-//! once. What is to be asked for, and when, says [`MissingChunks`](crate::model::missing_chunks::MissingChunks).
+//! In a multi-node region, the partition leader fetches from other regions and followers fetch from
+//! the leader, so each chunk crosses the WAN once.
+//! [`MissingChunks`](crate::model::missing_chunks::MissingChunks) schedules the fetches.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -18,20 +20,21 @@ use crate::objects::Objects;
 use crate::ports::chunks::ChunkError;
 use crate::ports::clock::Clock as _;
 
-/// Until the store is asked again that has failed.
+/// Delay before retrying after a store error.
 const TROUBLE: Duration = Duration::from_secs(1);
-/// As long as clients wait for something, it rests for so many times as long as it has worked.
+/// Ratio of pause time to work time while client requests are in flight.
 const REST: u32 = 3;
-/// And no longer: where links are slow, it has waited for most of that time.
+/// Maximum throttling pause. On slow links, most of the measured work time is already spent
+/// waiting.
 const REST_MAX: Duration = Duration::from_millis(50);
-/// How long it waits for new references where nothing is missing.
+/// Maximum wait for new references while no chunks are missing.
 const IDLE: Duration = Duration::from_secs(3600);
 
 impl Objects {
-    /// For ever.
+    /// Fetches missing chunks forever.
     pub(super) async fn pull(&self) {
         let context = self.context();
-        // What this was told before it has panicked nobody tells it again.
+        // Force a full scan, because notifications consumed before a panic are not redelivered.
         context.new_references.note_unknown();
         loop {
             let room = context.store.check_writable(limits::CHUNK_BYTES_MAX as u64);
@@ -49,7 +52,7 @@ impl Objects {
         }
     }
 
-    /// Finds out what is missing, and gets it if there is room.
+    /// Updates the set of missing chunks, and fetches them if the disk has space.
     async fn get_missing(&self, news: Option<NewReferences>, has_room: bool) -> Result<(), ChunkError> {
         let context = self.context();
         match news {
@@ -75,7 +78,7 @@ impl Objects {
         Ok(())
     }
 
-    /// Asks for what is due now.
+    /// Fetches the chunks whose next attempt is due.
     async fn get_due(&self) -> Result<(), ChunkError> {
         let context = self.context();
         let due = context.missing_chunks().due(context.clock.tick());
@@ -89,7 +92,7 @@ impl Objects {
         let wanted: BTreeSet<ChunkId> = lacking.values().flatten().copied().collect();
         let overdue = due.iter().filter(|due| due.is_overdue);
         let overdue: BTreeSet<ChunkId> = overdue.map(|due| due.id).collect();
-        // Readers have brought the others, or no row needs them any more.
+        // Drop chunks that a read has already fetched or that are no longer referenced.
         for gone in due.iter().filter(|due| !wanted.contains(&due.id)) {
             context.missing_chunks().forget(&gone.id);
         }
@@ -109,7 +112,7 @@ impl Objects {
         Ok(())
     }
 
-    /// Asks one node after the other, until all of the chunks are here.
+    /// Tries each source in turn until all the chunks have been fetched.
     async fn get_from_all(&self, partition: PartitionId, mut lacking: Vec<ChunkId>, is_abroad: bool) {
         let context = self.context();
         for source in self.region.chunk_sources(partition, is_abroad) {
@@ -149,14 +152,14 @@ impl Objects {
         self.give_up(&lacking);
     }
 
-    /// They are asked for again later.
+    /// Records a failed attempt, so that the chunks are retried later.
     fn give_up(&self, chunks: &[ChunkId]) {
         let now = self.context().clock.tick();
         let mut missing = self.context().missing_chunks();
         chunks.iter().for_each(|chunk| missing.note_failure(chunk, now));
     }
 
-    /// Rests after work that has begun then, if clients wait for something.
+    /// Pauses in proportion to the time since `begun`, if client requests are in flight.
     async fn give_way(&self, begun: Tick) {
         let context = self.context();
         if context.admissions.under_way() > 0 {

@@ -1,4 +1,5 @@
-//! Gives out the bytes of objects. What this node lacks comes from others, once for all who want it, and is kept if it belongs here.
+//! Streams object data to readers. A missing chunk is fetched from another node once for all
+//! concurrent readers, and is stored if this node has a replica of the partition.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -30,11 +31,11 @@ use crate::wire::manifest;
 /// Maximum wait for the permit of a download's first chunk. S3 clients time out after a minute.
 const FIRST_CHUNK_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Bytes of an object, in order. After an error nothing that comes is of use.
+/// An ordered stream of object data. Items after an error must be ignored.
 pub(crate) struct ObjectReader {
     first: Option<Bytes>,
     rest: BoxStream<'static, Result<Bytes, RegionError>>,
-    /// What is read stays, though the object may go meanwhile.
+    /// Protects the chunks from garbage collection if the object is deleted during the read.
     _pins: Vec<ChunkPin>,
 }
 
@@ -49,14 +50,15 @@ impl Stream for ObjectReader {
     }
 }
 
-/// A part of a chunk.
+/// A byte range within a chunk.
 type Piece = (ChunkRef, Range<u64>);
 
-/// What a range has of things that stand one behind the other, each with its length.
+/// Splits `range` across consecutive items with the given lengths. Returns each overlapping item
+/// and the overlap relative to the item's start.
 fn within<T>(things: impl IntoIterator<Item = (T, u64)>, range: &Range<u64>) -> Vec<(T, Range<u64>)> {
     let (mut start, mut found) = (0_u64, Vec::new());
     for (thing, len) in things {
-        // Another region may have written what no object can have.
+        // Saturate, because another region may have written impossible lengths.
         let end = start.saturating_add(len);
         let (from, to) = (range.start.max(start), range.end.min(end));
         if from < to {
@@ -71,14 +73,14 @@ fn pieces(chunks: &[ChunkRef], range: &Range<u64>) -> Vec<Piece> {
     within(chunks.iter().map(|chunk| (*chunk, u64::from(chunk.len))), range)
 }
 
-/// Some of the bytes, as far as there are so many.
+/// Returns `range` of `bytes`, clamped to the buffer's length.
 fn part(bytes: &Bytes, range: &Range<u64>) -> Bytes {
     let place = |at: u64| usize::try_from(at).map_or(bytes.len(), |at| at.min(bytes.len()));
     let (from, to) = (place(range.start), place(range.end));
     bytes.slice(from.min(to)..to)
 }
 
-/// Bytes that keep their place until they were sent.
+/// A buffer that holds its permit until it has been sent.
 struct Counted {
     bytes: Bytes,
     _place: Permit,
@@ -134,12 +136,15 @@ impl ChunkPermits {
 
 type Fetch = BoxFuture<'static, Result<Bytes, RegionError>>;
 
-/// Chunks that are got from other nodes now.
+/// In-flight chunk fetches from other nodes.
 #[derive(Default)]
 pub(super) struct Fetches(Mutex<BTreeMap<ChunkId, WeakShared<Fetch>>>);
 
 impl Objects {
-    /// Opens some bytes of an object for reading. Returns when the first of them are here, so that an error can still be told.
+    /// Opens a byte range of an object. Reads the first chunk before returning, so that an error
+    /// can still be reported to the client.
+    ///
+    /// # Errors
     /// Fails if any chunk in the range is stored only on unreachable nodes.
     pub(crate) async fn open(
         &self,
@@ -193,7 +198,7 @@ impl Objects {
         })
     }
 
-    /// What manifests name, each read when its turn comes.
+    /// Streams the chunk ranges that cover `range`, loading each manifest on demand.
     fn pieces_of(
         &self,
         partition: PartitionId,
@@ -217,7 +222,7 @@ impl Objects {
         named.flat_map(stream::iter).boxed()
     }
 
-    /// The chunks that a manifest names.
+    /// Returns the chunks listed in a manifest.
     pub(super) async fn named_by(
         &self,
         partition: PartitionId,
@@ -242,7 +247,7 @@ impl Objects {
         let bytes = match self.region.own_chunk(chunk.id).await {
             Some(bytes) => bytes,
             None => {
-                // It may take long, and those who read what is here must not wait for it.
+                // Release the read permit, so that a slow fetch does not block local reads.
                 drop(place);
                 place = permits.acquire(Queue::FetchedChunks).await?;
                 self.fetch(partition, chunk.id).await?
@@ -261,7 +266,7 @@ impl Objects {
         }))
     }
 
-    /// A chunk, from wherever it is.
+    /// Reads a chunk locally, or fetches it from another node.
     pub(super) async fn chunk(&self, partition: PartitionId, id: ChunkId) -> Result<Bytes, RegionError> {
         match self.region.own_chunk(id).await {
             Some(bytes) => Ok(bytes),
@@ -269,14 +274,15 @@ impl Objects {
         }
     }
 
-    /// Gets a chunk of another node. Whoever wants one that is on its way already waits for that.
+    /// Fetches a chunk from another node. Concurrent fetches of the same chunk are deduplicated.
     fn fetch(&self, partition: PartitionId, id: ChunkId) -> Shared<Fetch> {
         let mut fetches = self.fetches.0.lock();
         if let Some(fetch) = fetches.get(&id).and_then(WeakShared::upgrade) {
             return fetch;
         }
         fetches.retain(|_, fetch| fetch.upgrade().is_some());
-        // A task of its own: whoever reads ahead for a slow client does not poll meanwhile, and the answer would count as late.
+        // Spawn a task, because read-ahead for a slow client is not polled promptly and the fetch
+        // would time out.
         let fetching = tokio::spawn(fetch_from_others(Arc::clone(&self.region), partition, id));
         let fetch = fetching.map(|fetched| match fetched {
             Ok(fetched) => fetched,

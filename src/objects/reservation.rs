@@ -48,7 +48,7 @@ pub(crate) struct Destination<'a> {
     pub(crate) kind: UploadKind,
 }
 
-/// The room that uploads in flight have reserved, in bytes.
+/// Space reserved by in-flight uploads, in bytes.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 struct Reserved {
     /// Expected growth of the usage.
@@ -61,7 +61,7 @@ struct Reserved {
 #[derive(Debug, Default)]
 pub(super) struct Reservations(Mutex<BTreeMap<Namespace, Reserved>>);
 
-/// The room of one upload, which is released on drop.
+/// Space reserved for one upload. Released on drop.
 #[derive(Debug)]
 pub(super) struct Reservation {
     table: Arc<Reservations>,
@@ -144,7 +144,8 @@ impl Objects {
         let deadline = Instant::now() + WAIT;
         loop {
             let growth = Box::pin(self.growth(to, size, admission)).await;
-            // If the current version cannot be read, the check of the row decides alone.
+            // If the current version cannot be read, rely on the quota check when the row is
+            // written.
             let growth = growth.unwrap_or_default();
             if let Some(used_up) = context
                 .used_up(to.bucket)
@@ -178,7 +179,7 @@ impl Objects {
                     key: to.key.clone(),
                     id: (!keeps_versions).then(null_version),
                 };
-                // The store reads on its own behalf, because the client may lack read permission.
+                // Read as the system principal, because the client may not have read permission.
                 let read = Request {
                     consistency: Some(Consistency::LocalQuorum),
                     ..Request::new(to.bucket.clone(), Action::Read(Query::Objects(query)))

@@ -39,7 +39,7 @@ impl Objects {
     /// delay the others.
     pub(super) async fn sweep_on_request(&self) {
         let clock = &self.context().clock;
-        // Steady time, so that setting the clock does not age chunks.
+        // Use monotonic time, so that setting the clock does not age chunks.
         let (wall, tick) = (clock.now(), clock.tick());
         let now = || wall.plus(clock.tick().after(tick));
         let dead_bytes = Mutex::new(0);

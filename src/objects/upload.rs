@@ -1,4 +1,5 @@
-//! Takes in the bytes of objects: cuts them into chunks, which the nodes of their partition store, while more of them come.
+//! Streaming uploads. Splits object data into chunks and stores them on the partition's replicas
+//! while the rest of the body is still arriving.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -25,12 +26,14 @@ use crate::objects::reservation::{Destination, Reservation};
 use crate::ports::chunks::ChunkPin;
 use crate::wire::manifest;
 
-/// How long an upload waits for its place.
+/// Maximum time that an upload waits for a permit.
 const WAIT: Duration = Duration::from_secs(5);
-/// Bytes that are hashed until others have their turn: a tenth of a millisecond's work.
+/// Bytes to hash before yielding to other tasks, about 0.1 ms of work.
 const HASHED_BYTES: usize = 64 * 1024;
 
-/// Bytes that are durable on a majority of the nodes of their partition. They stay for as long as this, and then for the grace time.
+/// Uploaded object data, either inline or in chunks that are durable on a majority of the
+/// partition's replicas. The chunks are pinned until this value is dropped, and then retained for
+/// the grace period.
 pub(crate) struct Stored {
     pub(crate) size: u64,
     pub(crate) bytes: ObjectBytes,
@@ -49,12 +52,12 @@ impl Stored {
     }
 }
 
-/// Why bytes were not stored.
+/// Error returned when object data cannot be stored.
 #[derive(Debug)]
 pub(crate) enum StoreFailure<E> {
-    /// They did not come.
+    /// Reading the request body failed.
     Body(E),
-    /// There are more than [`limits::OBJECT_UPLOAD_BYTES_MAX`].
+    /// The body exceeds [`limits::OBJECT_UPLOAD_BYTES_MAX`].
     TooLarge,
     Region(RegionError),
 }
@@ -66,10 +69,11 @@ impl<E> From<RegionError> for StoreFailure<E> {
 }
 
 impl Objects {
-    /// Takes a body in. `seen` gets its bytes in order. Dropping the future leaves nothing but garbage.
+    /// Stores a request body, passing its bytes to `seen` in order. Dropping the future leaves only
+    /// unreferenced chunks behind.
     ///
     /// The quota is checked against `declared_size` before the body is read, and again whenever the
-    /// body outgrows what was admitted.
+    /// body outgrows the admitted size.
     pub(crate) async fn store<S, E>(
         &self,
         to: &Destination<'_>,
@@ -128,7 +132,8 @@ impl Objects {
         Ok(upload.finish(size).await?)
     }
 
-    /// One object of the bytes of several parts, in order. They are read only where this region lacks them.
+    /// Concatenates `parts` into one object. Their data is copied only if a majority of the local
+    /// replicas does not already have it.
     pub(crate) async fn join(
         &self,
         to: &Destination<'_>,
@@ -259,24 +264,24 @@ impl Objects {
     }
 }
 
-/// What an object is made of.
+/// A chunk or manifest that is part of an object's data.
 enum Named {
     Chunk(ChunkRef),
     Manifest(ManifestRef),
 }
 
-/// Bytes on their way into the region.
+/// State of an upload in progress.
 struct Upload<'a> {
     objects: &'a Objects,
     admission: &'a Admission,
     partition: PartitionId,
-    /// The nodes that are to have them.
+    /// Nodes that should store the chunks.
     holders: Vec<NodeId>,
     scope: ChunkScope,
     reservation: Reservation,
     named: Vec<Named>,
     pins: Vec<ChunkPin>,
-    /// Chunks behind these that are not durable yet, each with its length.
+    /// In-flight chunk writes with their lengths, in object order after the entries of `named`.
     storing: VecDeque<(u32, BoxFuture<'static, Result<ChunkId, RegionError>>)>,
 }
 
@@ -296,10 +301,10 @@ impl<'a> Upload<'a> {
         }
     }
 
-    /// Adds what a client has sent, up to a chunk of it.
+    /// Appends up to one chunk of client data.
     async fn push(&mut self, mut bytes: Bytes) -> Result<(), RegionError> {
         if manifest::begins_as_manifest(&bytes) {
-            // It must not pass for one.
+            // Split off the first byte, so that client data cannot be mistaken for a manifest.
             let first = bytes.split_to(1);
             self.store(first).await?;
         }
@@ -327,7 +332,7 @@ impl<'a> Upload<'a> {
         Ok(())
     }
 
-    /// Waits until all of it is durable.
+    /// Waits until all in-flight chunks are durable.
     async fn settle(&mut self) -> Result<(), RegionError> {
         while !self.storing.is_empty() {
             self.settle_first().await?;
@@ -335,7 +340,7 @@ impl<'a> Upload<'a> {
         Ok(())
     }
 
-    /// Adds what is stored.
+    /// Pins and appends a chunk or manifest that is already stored.
     fn name(&mut self, named: Named) {
         let id = match &named {
             Named::Chunk(chunk) => chunk.id,
@@ -359,7 +364,8 @@ impl<'a> Upload<'a> {
         chunk
     }
 
-    /// Other nodes keep for the grace time what no row refers to. Half of it is left for the row.
+    /// Fails if the upload took more than half of the grace period. Other nodes retain unreferenced
+    /// chunks only for that period, and the second half is reserved for writing the row.
     fn check_time(&self, taken: Duration) -> Result<(), RegionError> {
         let own = self.objects.context().identity.node;
         if self.holders == [own] || taken <= self.objects.grace / 2 {
@@ -373,7 +379,8 @@ impl<'a> Upload<'a> {
         })
     }
 
-    /// What a row says of it. More chunks than it names are named by manifests.
+    /// Returns the data references for the object's row, using manifests if the row cannot list all
+    /// chunks directly.
     async fn finish(mut self, size: u64) -> Result<Stored, RegionError> {
         let chunks = self.named.iter().map(|named| match named {
             Named::Chunk(chunk) => Some(*chunk),
@@ -407,7 +414,6 @@ impl<'a> Upload<'a> {
             }
         }
         manifests.extend(self.manifest(&mut chunks).await?);
-        // `>`: so many fit.
         if manifests.len() > limits::OBJECT_MANIFESTS_MAX {
             let reason = "the object would have too many parts: use fewer or larger parts";
             return Err(RegionError::Invalid(reason.to_owned()));
@@ -415,7 +421,7 @@ impl<'a> Upload<'a> {
         Ok(manifests)
     }
 
-    /// Names chunks in a manifest, if there are any.
+    /// Drains `chunks` into a new stored manifest. Returns `None` if `chunks` is empty.
     async fn manifest(&mut self, chunks: &mut Vec<ChunkRef>) -> Result<Option<ManifestRef>, RegionError> {
         let chunks = std::mem::take(chunks);
         if chunks.is_empty() {

@@ -1,4 +1,5 @@
-//! The shell of a partition: messages in, writes and timers out. Its actor does what others must not (`mailbox`).
+//! The I/O shell around the partition engine: receives messages, submits writes and sets timers.
+//! The actor handles the messages that senders may not process inline (see `mailbox`).
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -19,12 +20,13 @@ use crate::partition::message::PartitionMessage;
 use crate::ports::clock::Clock as _;
 use crate::ports::error_chain;
 
-/// So many writes of clients, or changes, the committer's thread answers for: each takes it about a microsecond.
+/// Maximum number of client writes or changes completed inline on the committer thread. Each takes
+/// about a microsecond.
 const QUICK_MAX: usize = 16;
 
 pub(super) struct PartitionActor;
 
-/// The engine, and what was set in motion for it.
+/// The partition engine and the state of its timers and background tasks.
 pub(super) struct PartitionShell {
     engine: PartitionEngine,
     is_check_scheduled: bool,
@@ -35,7 +37,7 @@ pub(super) struct PartitionShell {
     is_recovering: bool,
 }
 
-/// The actor's mailbox. It ends with the actor, whether that was stopped, has failed, or was dropped with its runtime.
+/// Closes the mailbox when the actor stops, fails or is dropped with its runtime.
 pub(super) struct Attended(Arc<Mailbox>);
 
 impl Drop for Attended {
@@ -80,7 +82,7 @@ impl Actor for PartitionActor {
             Turn::Work(mut shell) => {
                 for message in mailbox.take_waiting() {
                     shell.process(mailbox, message);
-                    // Thousands may wait, and others want to run on this thread, too.
+                    // Yield to other tasks, because thousands of messages may be queued.
                     consume_budget().await;
                 }
                 mailbox.put_back(shell);
@@ -91,7 +93,8 @@ impl Actor for PartitionActor {
     }
 }
 
-/// Whether an entry is of few changes that clients or a group wait for, of which nothing is to be read again.
+/// Returns whether an entry is small, is awaited by clients or a Raft group, and changes no system
+/// records that would need reloading.
 fn is_quick_to_answer(entry: &InFlight) -> bool {
     let (built, writes) = (&entry.built, entry.waiting.writes.len());
     let commits = built.entry.commits.iter().take(QUICK_MAX + 1);
@@ -101,15 +104,17 @@ fn is_quick_to_answer(entry: &InFlight) -> bool {
 }
 
 impl PartitionShell {
-    /// Whether whoever sends a message may do what it asks for: it takes microseconds, or they have nothing else to do.
+    /// Returns whether the sender may process `message` inline, because that takes only
+    /// microseconds or the sender would otherwise be idle.
     pub(super) fn is_quick(&self, message: &PartitionMessage) -> bool {
         let engine = &self.engine;
         match message {
-            // Behind an entry that is on its way it only waits.
+            // While an entry is in flight, a write is only queued.
             PartitionMessage::Write(_) => engine.in_flight.is_some() || engine.is_calm(),
-            // The task of the group that brings them would only wait for the actor.
+            // The Raft task that delivers the entries would otherwise just wait for the actor.
             PartitionMessage::Agreed(..) => true,
-            // All partitions wait for the committer's thread: it answers few, and builds no entry of what waits.
+            // All partitions share the committer thread, so it completes only small entries and
+            // never builds the next entry.
             PartitionMessage::Written(Ok(())) => {
                 let is_alone = engine.pending.is_empty() && engine.is_calm();
                 is_alone && engine.in_flight.as_ref().is_some_and(is_quick_to_answer)
@@ -118,7 +123,7 @@ impl PartitionShell {
         }
     }
 
-    /// Takes a message in, and does all that can be done then.
+    /// Handles a message and runs the engine until it has to wait.
     pub(super) fn process(&mut self, mailbox: &Arc<Mailbox>, message: PartitionMessage) {
         self.dispatch(mailbox, message);
         loop {
@@ -161,8 +166,9 @@ impl PartitionShell {
             }
             PartitionMessage::CatchUp { holder, vector } => {
                 let caught_up = engine.catch_up(holder, &vector);
-                // What is held may wait for what another region has: without it nothing that is fetched here helps, and
-                // the pause after each fetch in vain would leave no turn for it.
+                // Buffered commits may depend on changes from a third region, so fetch those too.
+                // Otherwise, this fetch would make no progress, and the resulting backoff would
+                // starve the fetch of the dependencies.
                 let mut missing = engine.missing(tick);
                 missing.extend(caught_up);
                 self.fetch(mailbox, missing);
@@ -172,10 +178,11 @@ impl PartitionShell {
                 self.carry_out(mailbox, begin);
             }
             PartitionMessage::Agreed(entries, done) => engine.member().agree(entries, done),
-            // What has waited for it is taken up with every message.
+            // Only a wakeup: blocked work is retried after every message.
             PartitionMessage::Named => {}
             PartitionMessage::Maintain(maintenance, done) => {
-                // Where nobody waits for it, the node that decides about the partition does it.
+                // Maintenance without a waiting caller runs only on the node in charge of the
+                // partition.
                 if done.is_some() || engine.is_in_charge() {
                     engine.maintenance.add(maintenance, done);
                 }
@@ -186,7 +193,7 @@ impl PartitionShell {
             PartitionMessage::Return(done) => engine.go_on(done),
             PartitionMessage::Reload => {
                 self.is_recovering = false;
-                // The partition may have gone on meanwhile, with an entry or a snapshot on its way to the disk.
+                // The partition may already have resumed and be writing an entry or a snapshot.
                 if engine.needs_recovery() {
                     engine.recovered();
                 }
@@ -195,7 +202,7 @@ impl PartitionShell {
         }
     }
 
-    /// Whether there may be more to do at once.
+    /// Executes an engine command and returns whether more work may be ready.
     fn carry_out(&self, mailbox: &Arc<Mailbox>, command: Command) -> bool {
         let (context, partition) = (&self.engine.context, self.engine.partition);
         match command {
@@ -246,7 +253,8 @@ impl PartitionShell {
         }
     }
 
-    /// Tries to recover the store until it works again; the state is read anew then.
+    /// Retries store recovery in the background until it succeeds, then reloads the partition
+    /// state.
     fn recover(&mut self, mailbox: &Arc<Mailbox>) {
         self.is_recovering = true;
         let (me, store) = (Arc::clone(mailbox), Arc::clone(&self.engine.context.store));
@@ -259,7 +267,8 @@ impl PartitionShell {
                 match blocking.run(move || store.recover()).await {
                     Ok(Ok(_generation)) => break,
                     Ok(Err(error)) => tracing::warn!(%error, "the store is still unavailable; retrying"),
-                    // A panic, or the runtime stops: then this task does, too.
+                    // Recovery panicked, or the runtime is shutting down and will cancel this task
+                    // too.
                     Err(error) => tracing::error!(%error, "failed to reopen the store; retrying"),
                 }
             }
@@ -267,7 +276,7 @@ impl PartitionShell {
         });
     }
 
-    /// A fetch that brought nothing is not repeated at once, and then ever more seldom.
+    /// Records the end of a fetch, backing off exponentially if it made no progress.
     fn note_fetch_ended(&mut self, tick: Tick) {
         self.is_fetching = false;
         let (timeout, longest) = (limits::GAP_TIMEOUT_MS, limits::FETCH_BACKOFF_MS_MAX);
@@ -281,7 +290,8 @@ impl PartitionShell {
 
     fn fetch(&mut self, mailbox: &Arc<Mailbox>, mut missing: Vec<Missing>) {
         let (context, partition) = (&self.engine.context, self.engine.partition);
-        // Whoever is asked could make up changes that a region has not made yet, and these would stand in the way of its own.
+        // Request only changes that the origin is known to have made. A peer could otherwise forge
+        // future changes, which would block the real changes.
         for missing in &mut missing {
             if let Some(made) = context.made_by(&missing.replica, partition) {
                 missing.last_seq = missing.last_seq.min(made);

@@ -1,8 +1,9 @@
-//! What a partition decides, on its one path: it takes what waits, builds an entry of it, has it replicated and written, and answers.
-//! Its shell carries out the [`Command`]s, and has the timers.
+//! The partition's single write path: batches queued work into an entry, replicates and writes the
+//! entry, and responds. The shell executes the resulting [`Command`]s and owns the timers.
 //!
-//! Invariant 7: while an entry is on its way to the disk, nothing else changes the state; when that fails, the digest is read from the
-//! store again, and the state as well unless the store has refused the write.
+//! Invariant 7: nothing else changes the state while an entry is being written. If the write fails,
+//! the digest is reloaded from the store. The state is reloaded too, unless the store rejected the
+//! write outright.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::ControlFlow;
@@ -39,42 +40,43 @@ use crate::storage::partition::{
 use crate::wire::group::Proposal;
 use crate::wire::messages::RewindReason;
 
-/// In simulation one of so many entries is built twice, and each of maintenance: those are few.
+/// In simulation, one in this many entries is built twice to check determinism. Maintenance entries
+/// are rare and always checked.
 const ENTRIES_PER_CHECK: u64 = 8;
 
-/// What the shell is to do.
+/// An action for the shell to execute.
 pub(super) enum Command {
-    /// Nothing, until something happens.
+    /// Wait for the next message.
     Wait,
-    /// Ask for the next: nothing had to be written.
+    /// Nothing needs to be written. Poll the engine again.
     GoOn,
     Write(WriteSet, Durability),
-    /// Propose this to the other nodes of the region.
+    /// Propose an entry to the Raft group.
     Propose(Proposal, Group),
-    /// Put a snapshot, or rows of another region, into their place, and tell.
+    /// Install a snapshot or another region's rows, and report the result.
     Install(Box<dyn FnOnce() -> Result<(), SnapshotError> + Send>),
 }
 
-/// Who waits for an entry.
+/// The parties to notify of an entry's outcome.
 #[derive(Default)]
 pub(super) struct Waiting {
-    /// In the order of the entry's results.
+    /// Client writes, in the order of the entry's results.
     pub(super) writes: Vec<PendingWrite>,
-    /// Regions whose commits are in it.
+    /// Regions that sent commits included in the entry.
     pub(super) sources: BTreeSet<RegionId>,
-    /// Of maintenance.
+    /// Completion channel of a maintenance operation.
     pub(super) done: Option<WhenTaken>,
 }
 
-/// An entry on its way to the disk.
+/// An entry that is being replicated or written.
 pub(super) struct InFlight {
     pub(super) built: BuiltEntry,
     pub(super) waiting: Waiting,
-    /// The entries of the group that it applies, in order.
+    /// Committed Raft entries that this entry applies, in order.
     pub(super) agreed: Vec<Agreed>,
-    /// This node's leadership begins with it.
+    /// Whether this is the barrier entry that starts this node's leadership.
     pub(super) is_barrier: bool,
-    /// The digest was read from the store since it was built: it has to be built again.
+    /// Whether the entry must be rebuilt because the digest has since been reloaded.
     pub(super) is_outdated: bool,
 }
 
@@ -99,24 +101,26 @@ pub(super) struct PartitionEngine {
     pub(super) replication: Replication,
     pub(super) trouble: Option<Trouble>,
     pub(super) inbox: Inbox,
-    /// Where each region hears what became of the commits on its lane.
+    /// Receipt sink for each region's replication lane.
     pub(super) lanes: BTreeMap<RegionId, Arc<dyn Receipts>>,
-    /// The last change of this region that others say they have, where it is not here.
+    /// Latest change from the local region that each peer reports having and that is missing
+    /// locally.
     pub(super) said_lost: BTreeMap<RegionId, Dot>,
     pub(super) pending: VecDeque<PendingWrite>,
-    /// The first of them found no room behind commits of other regions: it comes before them in the next entry.
+    /// Whether remote commits crowded the first pending write out of the last entry. If so, writes
+    /// take priority in the next entry.
     pub(super) is_write_due: bool,
     pub(super) maintenance: MaintenanceQueue,
     pub(super) in_flight: Option<InFlight>,
-    /// Who waits for the rows of another region that are being joined.
+    /// Waiters for the in-progress join of another region's rows.
     pub(super) joining: Option<Waiting>,
-    /// The rows are a copy that may be read, once it is filled.
+    /// Whether this node has a complete replica, which is readable once the initial resync is done.
     pub(super) is_whole: bool,
-    /// The region has what the others had when it began.
+    /// Whether the region has completed its initial resync of this partition.
     pub(super) is_filled: bool,
     /// Position of the front of `pending` in the sequence of all writes.
     pub(super) begun: u64,
-    /// Who waits until so many writes were begun, and none of them is without outcome.
+    /// Drain requests, each with the number of writes that must have been dequeued and completed.
     pub(super) drained: Vec<(u64, oneshot::Sender<Drained>)>,
 }
 
@@ -129,13 +133,14 @@ fn answer(writes: Vec<PendingWrite>, results: Vec<Result<WriteResult, NotDecided
             }
             NotDecided::UsedUp(_) => RegionError::QuotaUsedUp(refusal.to_string()),
         });
-        // An error means that nobody waits any more.
+        // The caller may have stopped waiting.
         let _ = write.reply.send(result);
     }
 }
 
 impl PartitionEngine {
-    /// Writes of clients are all there is to do, if anything, beside what is on its way to the disk or to other nodes.
+    /// Returns whether the partition is healthy and has no queued work other than client writes.
+    /// Ignores entries already in flight.
     pub(super) fn is_calm(&self) -> bool {
         self.trouble.is_none()
             && self.inbox.is_empty()
@@ -153,7 +158,7 @@ impl PartitionEngine {
         }
     }
 
-    /// What comes next, if nothing is on its way to the disk.
+    /// Returns the next command, or `Wait` while an entry is being written.
     pub(super) fn next(&mut self, now: WallTime) -> Command {
         if self.in_flight.is_some() {
             return Command::Wait;
@@ -164,7 +169,8 @@ impl PartitionEngine {
         next.unwrap_or_else(|| self.next_entry(now))
     }
 
-    /// The next entry, of all that waits: maintenance, or else commits of other regions and writes of clients.
+    /// Builds the next entry from queued maintenance, or else from remote commits and client
+    /// writes.
     fn next_entry(&mut self, now: WallTime) -> Command {
         if let Some(Trouble::Stopped(why) | Trouble::Store { why, .. }) = &self.trouble {
             let error = RegionError::unavailable(why.clone());
@@ -215,15 +221,15 @@ impl PartitionEngine {
         }
     }
 
-    /// Nothing can be done now.
+    /// Publishes the inbox state and completes drains before going idle.
     fn rest(&mut self) -> Command {
         self.show_held();
-        // Of writes that were taken and not begun.
+        // Writes may have been dequeued and discarded without producing an entry.
         self.tell_drained();
         Command::Wait
     }
 
-    /// Builds an entry over the applied state.
+    /// Builds an entry on top of the applied state.
     pub(super) fn build(
         &mut self,
         now: WallTime,
@@ -245,8 +251,9 @@ impl PartitionEngine {
         built
     }
 
-    /// Invariant 18: whoever repeats an entry over the same rows writes what the one has that built it. In simulation some are built
-    /// twice, here from the digest before them.
+    /// Checks invariant 18: replaying an entry on the same rows produces the same writes as
+    /// building it. Runs only if `digest`, the digest before the entry, is given, which happens in
+    /// simulation.
     fn checked(&self, built: BuiltEntry, digest: Option<Digest>) -> Result<BuiltEntry, EntryError> {
         if let Some(mut digest) = digest {
             let (store, partition) = (self.context.store.as_ref(), self.partition);
@@ -263,8 +270,9 @@ impl PartitionEngine {
         Ok(built)
     }
 
-    /// Gives their bytes. One that is as large as may be fits behind what is taken before it: the entry has to go to the other nodes of
-    /// the region in one message ([`CALL_BODY_BYTES_MAX`](limits::CALL_BODY_BYTES_MAX)).
+    /// Adds ready remote commits to the entry and returns their size in bytes. Leaves room for a
+    /// maximum-size commit before taking each one, because the entry must be replicated in a single
+    /// message ([`CALL_BODY_BYTES_MAX`](limits::CALL_BODY_BYTES_MAX)).
     fn take_commits(
         &mut self,
         builder: &mut EntryBuilder<'_>,
@@ -285,7 +293,8 @@ impl PartitionEngine {
                     changes += next.commit.changes.len();
                     bytes += next.bytes.len();
                     waiting.sources.insert(source);
-                    // Checked against the drift when it was offered; time may have been set back since.
+                    // Drift was checked when the commit was offered. Do not recheck, because the
+                    // clock may have been set back since.
                     self.context.hybrid_clock.observe(next.commit.last_hlc());
                     builder.add_commit(next)?;
                 }
@@ -294,7 +303,7 @@ impl PartitionEngine {
         Ok(bytes)
     }
 
-    /// Behind commits of so many bytes.
+    /// Adds pending client writes to an entry that already has `commit_bytes` of remote commits.
     fn take_writes(
         &mut self,
         builder: &mut EntryBuilder<'_>,
@@ -309,7 +318,8 @@ impl PartitionEngine {
         {
             changes += next.transaction.changes_max();
             bytes += next.transaction.size_bytes();
-            // The first one fits where no commits are: the API has bounded it.
+            // The API limits request sizes, so the first write always fits in an entry without
+            // remote commits.
             let is_over = changes > limits::COMMIT_CHANGES_MAX
                 || bytes > limits::COMMIT_BYTES_MAX
                 || builder.is_read_budget_spent();
@@ -324,7 +334,7 @@ impl PartitionEngine {
                 .expect("the queue was just checked to be non-empty");
             self.begun += 1;
             if next.reply.is_closed() {
-                continue; // The client is gone before its write was begun: nothing was promised.
+                continue; // The client disconnected, so the write can be skipped.
             }
             match self.check_write(&next, tick) {
                 Ok(()) => waiting.writes.push(next),
@@ -384,8 +394,8 @@ impl PartitionEngine {
         }
     }
 
-    /// What clients write must not add to namespaces that have used up their quotas. Commits of other regions may: all have to come to the
-    /// same.
+    /// Prevents client writes from growing namespaces that have reached a quota. Remote commits are
+    /// exempt, because all regions must converge.
     fn refuse_growth(&self, builder: &mut EntryBuilder<'_>, writes: &[PendingWrite]) {
         for write in writes.iter().filter_map(|write| write.transaction.writes.first()) {
             let used_up = self.context.used_up(&write.namespace);
@@ -435,7 +445,7 @@ impl PartitionEngine {
         Ok(())
     }
 
-    /// Has the region agree on an entry, and writes it then.
+    /// Replicates an entry within the region. The entry is written once it is committed.
     fn replicate(&mut self, mut built: BuiltEntry, mut waiting: Waiting) -> Command {
         for trace in waiting
             .writes
@@ -456,7 +466,7 @@ impl PartitionEngine {
         }
     }
 
-    /// Writes an entry that the region has agreed on.
+    /// Writes a committed entry.
     pub(super) fn write(&mut self, mut entry: InFlight) -> Command {
         if entry.built.entry.rows == Some(RowsStep::Join) {
             return self.join(entry);
@@ -472,7 +482,7 @@ impl PartitionEngine {
         Command::Write(writes, durability)
     }
 
-    /// The entry in flight is on disk, or not.
+    /// Handles the result of writing the in-flight entry.
     pub(super) fn written(&mut self, result: Result<(), StoreError>) {
         let Some(entry) = self.in_flight.take() else {
             return;
@@ -494,8 +504,8 @@ impl PartitionEngine {
             ..
         } = entry;
         self.state = built.state;
-        // Before the table and the answers: whoever hears that a namespace is configured or a key revoked, or has waited until
-        // that is here, may rely on it at once.
+        // Refresh before publishing state or responding, so that a namespace change or key
+        // revocation is in effect as soon as it is observable.
         self.context.refresh(&built.system_records);
         self.context.usage.update(self.partition, built.usage);
         if let Some(last) = agreed.last() {
@@ -506,7 +516,8 @@ impl PartitionEngine {
         }
         self.context.new_references.note(built.chunks);
         tell(waiting.done, Ok(()));
-        // Before the table, by which the commit may be shipped at once, and without its traces.
+        // Record traces before publishing state. Otherwise, the commit could be shipped without
+        // them.
         for trace in waiting
             .writes
             .iter()
@@ -522,11 +533,11 @@ impl PartitionEngine {
         self.context.partitions.announce(self.partition);
     }
 
-    /// A write that is followed is durable, with the last own commit.
+    /// Records that a traced write is durable as of the latest local commit.
     fn tell_committed(&self, write: &WriteTrace) {
         let replica = self.replica();
         let seq = self.state.vector.get(&replica);
-        // What has changed nothing in an empty partition is in no commit.
+        // A no-op write to an empty partition has no commit.
         let last = (seq > 0).then_some(Dot { replica, seq });
         self.context.tracer.committed(self.partition, last, write);
     }

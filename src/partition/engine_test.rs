@@ -1,4 +1,4 @@
-//! What a partition puts into one entry, and what becomes of one that is not written.
+//! Tests how the partition engine batches work into entries and handles failed writes.
 
 use std::path::PathBuf;
 
@@ -18,7 +18,7 @@ use crate::partition::message::Origin;
 use crate::replication::kit_test::{P, TestNode, dot};
 use crate::wire::group::encode_entry;
 
-/// Four of them are nearly as large as a commit may be.
+/// Returns a value of just under a quarter of the maximum commit size.
 fn content() -> Content {
     Content {
         content_type: "text/plain".to_owned(),
@@ -46,7 +46,7 @@ fn commit(record: &RecordId, first_seq: u64, changes: usize) -> EncodedCommit {
     commit.into()
 }
 
-/// A record of the partition.
+/// Returns the ID of a register in partition `P`.
 pub(crate) fn record_of(context: &NodeContext) -> RecordId {
     let namespace = "shop".parse().unwrap();
     let mut keys = (0..).map(|number| Key::new(&format!("k{number}")).unwrap());
@@ -56,7 +56,7 @@ pub(crate) fn record_of(context: &NodeContext) -> RecordId {
 
 type Answer = oneshot::Receiver<Result<WriteResult, RegionError>>;
 
-/// A transaction that writes a record so often.
+/// Builds a transaction that writes `record` the given number of times.
 pub(crate) fn pending_write(
     context: &NodeContext,
     record: &RecordId,
@@ -82,7 +82,7 @@ pub(crate) fn pending_write(
     (write, answer)
 }
 
-/// Lets it wait.
+/// Queues a transaction without executing it.
 fn submit(engine: &mut PartitionEngine, record: &RecordId, writes: usize) -> Answer {
     let (write, answer) = pending_write(&engine.context, record, writes);
     engine.pending.push_back(write);
@@ -135,7 +135,7 @@ async fn a_write_that_was_refused_leaves_nothing_to_find_out_and_one_that_may_be
     let context = TestNode::start(1, &[]).await.context;
     let mut engine = PartitionEngine::load(Arc::clone(&context), P).unwrap();
     let (record, now, before) = (record_of(&context), context.clock.now(), engine.digest.clone());
-    // Whoever looks for missing chunks has looked through all references.
+    // Consume the initial notification, as the chunk fetcher does for its first full scan.
     assert_eq!(context.new_references.next().await, NewReferences::Unknown);
     let mut fail = |error| {
         let mut answer = submit(&mut engine, &record, 1);

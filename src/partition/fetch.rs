@@ -1,6 +1,8 @@
-//! Asking other regions for commits that are missing here (design rule 5): first their origin, then whoever is known to
-//! have them, then everybody else. This is the one way by which a region sends commits of another one, so what comes is held against
-//! what was asked for (decision 0034).
+//! Fetches missing commits from other regions (design rule 5). Tries their origin first, then the
+//! region known to have them, then all other regions.
+//!
+//! This is the only path on which a region relays another region's commits, so responses are
+//! validated against the requested range (decision 0034).
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -40,11 +42,14 @@ enum FetchError {
     TimedOut,
 }
 
-/// Fetches what is missing from the first node of another region that has it, and offers it to the partition; false when
-/// nobody had it. Who is too slow may have it. Any node may have it, whoever leads there. Nothing is asked for that this node does not
-/// lead: it comes from the leader.
+/// Fetches the `missing` commits from the first remote node that has them, leader or not, and
+/// offers them to the partition.
+///
+/// Returns `false` if no node could supply them. A timeout does not count, because the slow node
+/// may have them. Does nothing unless this node leads the partition, because followers receive
+/// commits from their leader.
 pub async fn fetch(context: &NodeContext, partition: &PartitionHandle, missing: &Missing) -> bool {
-    // It is never closed.
+    // The semaphore is never closed.
     let _place = context.fetches.acquire().await;
     let Some(missing) = &still_missing(context, partition.partition(), missing) else {
         return true;
@@ -84,7 +89,7 @@ pub async fn fetch(context: &NodeContext, partition: &PartitionHandle, missing: 
     may_have_it
 }
 
-/// What has not come by another way while a place was waited for.
+/// Returns the part of `missing` that did not arrive by another path while waiting for a permit.
 fn still_missing(context: &NodeContext, partition: PartitionId, missing: &Missing) -> Option<Missing> {
     let applied = context
         .partitions
@@ -96,7 +101,8 @@ fn still_missing(context: &NodeContext, partition: PartitionId, missing: &Missin
     })
 }
 
-/// Region by region; in each, first who is known to have it.
+/// Returns the connections to try, region by region. Within a region, nodes known to have the
+/// commits come first.
 fn candidates(
     context: &NodeContext,
     partition: PartitionId,
@@ -144,13 +150,13 @@ async fn fetch_from(
     while let Some(frame) = stream.receiver.receive().await? {
         match Message::decode(&frame)? {
             Message::Fetched(packed) => {
-                // It may have lost the leadership meanwhile.
+                // Leadership may have been lost during the fetch.
                 if !context.groups.leads(partition.partition()) {
                     return Ok(fetched);
                 }
                 fetched += offer(region, partition, missing, packed)?;
                 bytes += frame.len();
-                // What the partition may hold back is on its way to it; the rest is asked for later.
+                // Stop before overflowing the inbox. The rest is fetched later.
                 if bytes >= limits::HELD_BYTES_MAX / 2 {
                     return Ok(fetched);
                 }
@@ -177,7 +183,7 @@ fn offer(
         for bytes in encoded {
             let sent = EncodedCommit::try_from(bytes)?;
             let (first_seq, last_seq) = (sent.commit.first_seq, sent.commit.last_seq());
-            // Vectors, from which it is known what is missing, never end inside a commit.
+            // The range comes from version vectors, which never end in the middle of a commit.
             let is_missing = missing.first_seq <= first_seq && last_seq <= missing.last_seq;
             if sent.commit.origin != missing.replica || !is_missing {
                 return Err(FetchError::NotAskedFor);
@@ -186,7 +192,7 @@ fn offer(
         }
     }
     let count = commits.len();
-    // What is still missing afterwards is asked for again, so nobody waits for receipts.
+    // No receipts are needed, because any commits still missing are fetched again.
     let origin = Origin {
         region,
         receipts: None,

@@ -1,4 +1,4 @@
-//! Whom a node asks for what is missing, if it asks at all.
+//! Tests when and from which peers a node fetches missing commits.
 
 use tokio::sync::mpsc::UnboundedReceiver;
 
@@ -20,7 +20,7 @@ fn missing() -> Missing {
     }
 }
 
-/// Connects to a node; what is asked of it is for the test to answer.
+/// Connects `node` to a fake peer and returns the streams that the node opens to it.
 fn connect(node: &TestNode, name: &str) -> UnboundedReceiver<Stream> {
     let link = node.peer(name).link;
     let (connection, streams) = MemoryConnection::to(link.peer());
@@ -28,7 +28,7 @@ fn connect(node: &TestNode, name: &str) -> UnboundedReceiver<Stream> {
     streams
 }
 
-/// Answers one request, with the commit or without.
+/// Responds to one fetch request, with or without the commit.
 async fn answer(streams: &mut UnboundedReceiver<Stream>, has_it: bool) {
     let mut stream = within(streams.recv()).await.unwrap();
     assert!(matches!(
@@ -61,7 +61,7 @@ async fn any_node_of_a_region_may_have_what_is_missing_and_who_is_known_to_is_as
     let known = node.peer("eu-3").link;
     known.set_watermark(P, &vector(&[dot("eu", 1)]));
     let fetching = start(&node);
-    // It was cut there since.
+    // This peer has since truncated the commit from its log.
     answer(&mut streams[2], false).await;
     answer(&mut streams[0], false).await;
     answer(&mut streams[1], true).await;

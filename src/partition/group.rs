@@ -1,4 +1,5 @@
-//! What a partition hears of its raft group (decision 0018): who leads, what was agreed on, and when this node's copy comes or goes.
+//! Handles a partition's Raft events (decision 0018): leadership changes, committed entries, and
+//! the installation or removal of the local replica.
 
 use std::sync::Arc;
 
@@ -28,18 +29,20 @@ const LEFT: &str = "this node is dropping its replica";
 const LED_ANEW: &str = "the partition's leadership has changed";
 const ANOTHER_LEADS: &str = "another node leads the partition";
 
-/// A copy as the store has it.
+/// Persisted status of the local replica.
 #[derive(Default)]
 pub(super) struct StoredCopy {
-    /// The last entry of the group that is in the rows.
+    /// Index of the last Raft entry applied to the rows.
     pub(super) applied: Option<RaftIndex>,
-    /// The rows are no older than the day on which this node became a member of the group.
+    /// Whether the rows are up to date at least to the point at which this node joined the Raft
+    /// group.
     pub(super) is_whole: bool,
-    /// The region has what the others had when it began.
+    /// Whether the region has completed its initial resync of this partition.
     pub(super) is_filled: bool,
 }
 
-/// Looks at a copy. A node that has bootstrapped its region has had all of it from the beginning, when there was nothing.
+/// Reads the status of the local replica. A node that bootstrapped its region starts with a
+/// complete replica, because the partition was empty then.
 pub(super) fn read_copy(context: &NodeContext, partition: PartitionId) -> Result<StoredCopy, ReadError> {
     let store = context.store.as_ref();
     let dropped = read_drop(store, partition)?;
@@ -53,7 +56,7 @@ pub(super) fn read_copy(context: &NodeContext, partition: PartitionId) -> Result
     let applied = read_value(store, Family::Raft, &raft::applied(partition), decode_applied)?;
     let is_whole = match (&context.membership, &applied) {
         (None, _) => true,
-        // A member by what is applied has what there was when it became one.
+        // A node that appears in the applied membership has applied everything up to its joining.
         (Some(membership), Some(applied)) => {
             let own = RaftNodeId::from(membership.own);
             applied.members.nodes.contains_key(&own)
@@ -63,7 +66,7 @@ pub(super) fn read_copy(context: &NodeContext, partition: PartitionId) -> Result
     Ok(StoredCopy {
         applied: applied.and_then(|applied| applied.last).map(|id| id.index),
         is_whole,
-        // What this node does not have it cannot know.
+        // An incomplete replica has no reliable resync marker.
         is_filled: !is_whole || is_filled(store, partition)?,
     })
 }
@@ -75,14 +78,14 @@ impl PartitionEngine {
             .expect("only Raft members receive Raft messages")
     }
 
-    /// Why nothing more is written here, if so.
+    /// Returns the reason that this replica no longer accepts writes, if any.
     pub(super) fn ended(&self) -> Option<String> {
         let has_left = self.replication.has_left();
         self.stopped_because()
             .or_else(|| has_left.then(|| LEFT.to_owned()))
     }
 
-    /// From now on the rows may be read, or may not.
+    /// Publishes the flags that determine whether the replica is readable.
     pub(super) fn show_copy(&mut self, is_whole: bool, is_filled: bool) {
         (self.is_whole, self.is_filled) = (is_whole, is_filled);
         self.context.groups.set_held(self.partition, is_whole);
@@ -90,10 +93,11 @@ impl PartitionEngine {
         self.context.show_holding(self.partition);
     }
 
-    /// This node leads from now on, or does not any more. Returns what a leader begins with.
+    /// Handles gaining or losing leadership. Returns the first command that a new leader must
+    /// execute.
     pub(super) fn led(&mut self, leadership: Option<Leadership>) -> Command {
-        // Commits that wait for others are the next leader's business, as is maintenance. Who has sent them must hear of it: nobody
-        // will acknowledge them.
+        // Buffered commits and queued maintenance are left to the next leader. Notify their
+        // senders, which would otherwise never get an acknowledgment.
         self.inbox.clear();
         let all = self.lanes.keys().copied().collect();
         self.rewind(&all, RewindReason::NotLeader, LED_ANEW);
@@ -110,9 +114,9 @@ impl PartitionEngine {
         command
     }
 
-    /// This leader takes writes and answers reads from here on.
+    /// Starts serving reads and writes as the leader.
     fn serve(&mut self) {
-        // Whoever has led before may have kept other pieces aside.
+        // The previous leader may have staged different resync batches.
         self.maintenance.staged = 0;
         let Some(epoch) = self.member().serve() else {
             return;
@@ -120,12 +124,13 @@ impl PartitionEngine {
         self.note_differing(false);
         self.context.groups.update(self.partition, |group| {
             let leads = (epoch.leader.node, Term(epoch.term));
-            // Unless it was deposed meanwhile.
+            // This node may have been deposed in the meantime.
             group.is_serving = group.leader == Some(leads);
         });
     }
 
-    /// The next entry that the group has agreed on, as a write; nothing when there is none, or the store must recover first.
+    /// Returns the command that applies the next committed Raft entry. Returns `None` if no entry
+    /// is queued or the store must recover first.
     pub(super) fn next_agreed(&mut self) -> Option<Command> {
         self.replication.member()?;
         if let Some(why) = self.ended() {
@@ -150,11 +155,11 @@ impl PartitionEngine {
         None
     }
 
-    /// Applies an entry; nothing is to be done where it is in the rows already.
+    /// Applies a committed Raft entry. Returns `None` if the entry is already applied.
     fn apply(&mut self, agreed: Agreed) -> Result<Option<Command>, String> {
         let committed = self.member().committed(&agreed.entry)?;
         if committed.is_applied {
-            // No write follows that would show that nothing waits any more.
+            // No write follows, so publish now that the entry is no longer pending.
             self.show_state();
             if committed.is_barrier {
                 self.serve();
@@ -162,7 +167,7 @@ impl PartitionEngine {
             return Ok(None);
         }
         if let Some(lost) = committed.lost {
-            // Its writes may be sent to the next leader.
+            // The proposal was not committed, so its writes can be retried on the next leader.
             let error = self.not_leader();
             self.refuse(lost.waiting, &error, RewindReason::NotLeader, ANOTHER_LEADS);
             self.take_back();
@@ -194,11 +199,15 @@ impl PartitionEngine {
         Ok(Some(self.write(entry)))
     }
 
-    /// Does what another node has built; nothing for an entry that carries nothing, or takes no effect. Those that wait behind it are done
-    /// with it as far as can be, and added to `agreed`: state, usage and the mark of what is applied are written once for all.
+    /// Replays an entry built by the leader. `first` is `None` for a Raft entry that is empty or
+    /// has no effect.
+    ///
+    /// Subsequent committed entries are batched with it where possible and appended to `agreed`, so
+    /// that the state, usage and applied index are written once.
     fn repeat(&mut self, first: Option<Entry>, agreed: &mut Vec<Agreed>) -> Result<BuiltEntry, EntryError> {
         if let Some(first) = &first {
-            // After what most regions have is taken over, the next entry tells.
+            // An entry that adopts the majority's rows may fix a mismatch, so defer the comparison
+            // to the next entry.
             self.note_differing(first.adopted.is_empty() && self.digest.root().short() != first.digest);
         }
         let takes_more = first.as_ref().is_some_and(Entry::has_only_commits);
@@ -222,7 +231,7 @@ impl PartitionEngine {
         }
     }
 
-    /// Whether the rows are those that the leader had before its next entry.
+    /// Records whether the local digest differs from the leader's digest before the same entry.
     fn note_differing(&self, differs: bool) {
         let (region, partition) = (self.context.identity.region, self.partition);
         let partitions = &self.context.partitions;
@@ -235,16 +244,16 @@ impl PartitionEngine {
         }
     }
 
-    /// An entry is in the rows.
+    /// Records that a committed Raft entry has been applied.
     pub(super) fn note_agreed(&mut self, agreed: &Agreed, is_barrier: bool) {
         let index = agreed.entry.id.index;
         self.member().applied = Some(index);
         self.context
             .partitions
             .update(self.partition, |view| view.raft_applied = index);
-        // Who is in the group has changed, maybe.
+        // The entry may have changed the membership.
         if agreed.applied.members_from == Some(agreed.entry.id) {
-            // What cannot be read is not shown.
+            // On a read error, treat the replica as unavailable.
             let copy = read_copy(&self.context, self.partition).unwrap_or_default();
             self.show_copy(copy.is_whole, copy.is_filled);
         }
@@ -253,7 +262,8 @@ impl PartitionEngine {
         }
     }
 
-    /// The snapshot that is to be put into its place now; nothing else is done meanwhile.
+    /// Returns the command to install a pending snapshot, if any. All other work is blocked during
+    /// the install.
     pub(super) fn next_snapshot(&mut self) -> Option<Command> {
         if self.trouble.is_some() || self.replication.has_left() {
             return None;
@@ -263,7 +273,8 @@ impl PartitionEngine {
         Some(Command::Install(Box::new(move || snapshot.receiver.finish())))
     }
 
-    /// What this node has proposed may have been agreed on, and nobody here can tell.
+    /// Fails the outstanding proposal with an unknown outcome, because this node can no longer
+    /// determine whether it was committed.
     pub(super) fn forget_proposed(&mut self, reason: &str) {
         if let Some(open) = self.member().open.close() {
             let error = RegionError::Unavailable {
@@ -274,7 +285,8 @@ impl PartitionEngine {
         }
     }
 
-    /// This node gives its copy up: nothing more is to be written here. Tells when nothing is on its way to the disk.
+    /// Stops all writes so that the replica can be dropped. Signals `done` once no write is in
+    /// flight.
     pub(super) fn leave(&mut self, done: oneshot::Sender<()>) {
         self.forget_proposed("this node is no longer a member of the partition's Raft group");
         let member = self.member();
@@ -296,7 +308,7 @@ impl PartitionEngine {
         }
     }
 
-    /// The copy is gone, or stays after all: what the store has counts from now on.
+    /// Resumes from the stored state after a replica drop has completed or been canceled.
     pub(super) fn go_on(&mut self, done: oneshot::Sender<()>) {
         let member = self.member();
         (member.has_left, member.left) = (false, None);

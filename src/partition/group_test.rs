@@ -1,4 +1,4 @@
-//! A member that applies several entries with one write.
+//! Tests applying several committed Raft entries in a single store write.
 
 use std::ops::ControlFlow;
 
@@ -16,7 +16,7 @@ use crate::replication::kit_test::{P, TestNode, commit, dot};
 use crate::wire::group::{Proposal, encode_entry};
 use crate::wire::raft::{StoredApplied, StoredEntry, StoredLogId, StoredPayload};
 
-/// An entry of another node, which has made it in the second of its index.
+/// Builds a committed entry proposed by another node at wall time `index` seconds.
 fn agreed(index: u64, entry: Entry) -> Agreed {
     let (term, leader) = (1, member("us-2"));
     let at = WallTime::from_micros(index * 1_000_000);
@@ -41,7 +41,7 @@ fn agreed(index: u64, entry: Entry) -> Agreed {
     }
 }
 
-/// Seven entries. With the third a version loses, and the sixth has no commit.
+/// Returns seven entries. The third causes a conflict, and the sixth contains no commit.
 fn entries(context: &NodeContext) -> Vec<Agreed> {
     let put = |(region, seq)| {
         let delta = Delta::Register {
@@ -76,7 +76,8 @@ fn entries(context: &NodeContext) -> Vec<Agreed> {
         .collect()
 }
 
-/// Hands a member so many entries at a time, and refuses its first write. Gives the entries of each write, and all that it has stored.
+/// Applies the entries in batches of `at_a_time`, rejecting the first store write. Returns the
+/// number of entries in each write and the final store contents.
 async fn apply(at_a_time: usize) -> (Vec<usize>, Vec<(Vec<u8>, Vec<u8>)>) {
     let context = TestNode::start(1, &[]).await.context;
     let mut engine = PartitionEngine::load(Arc::clone(&context), P).unwrap();

@@ -1,4 +1,4 @@
-//! How others reach a partition.
+//! Handle for sending messages to a partition.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -18,7 +18,7 @@ use crate::partition::actor::PartitionActor;
 use crate::partition::mailbox::Mailbox;
 use crate::partition::message::{PartitionMessage, PendingWrite};
 
-/// A partition's address. It stays the same when the partition fails and is started again.
+/// A handle to a partition. Remains valid across restarts of the partition.
 #[derive(Debug, Clone)]
 pub struct PartitionHandle {
     partition: PartitionId,
@@ -26,7 +26,7 @@ pub struct PartitionHandle {
     is_abandoned: Arc<AtomicBool>,
 }
 
-/// Loads a partition, and starts its actor.
+/// Loads a partition and starts its actor.
 async fn spawn(
     context: &Arc<NodeContext>,
     partition: PartitionId,
@@ -47,7 +47,6 @@ impl PartitionHandle {
         }
     }
 
-    /// Starts a partition.
     pub(crate) async fn start(
         context: &Arc<NodeContext>,
         partition: PartitionId,
@@ -57,7 +56,7 @@ impl PartitionHandle {
         Ok(Self::new(partition, mailbox))
     }
 
-    /// Starts it again, since it has failed.
+    /// Restarts the partition after a failure.
     pub(crate) async fn restart(
         &self,
         context: &Arc<NodeContext>,
@@ -68,12 +67,12 @@ impl PartitionHandle {
         Ok(())
     }
 
-    /// It has failed time and again, and is not started again before the node is.
+    /// Marks a repeatedly failing partition as stopped until the node restarts.
     pub(crate) fn abandon(&self) {
         self.is_abandoned.store(true, Ordering::Release);
     }
 
-    /// Whether nobody will ever answer here.
+    /// Returns whether the partition has failed and will not be restarted.
     pub fn is_abandoned(&self) -> bool {
         self.is_abandoned.load(Ordering::Acquire)
     }
@@ -86,8 +85,11 @@ impl PartitionHandle {
         self.partition
     }
 
-    /// Makes writes; see [`PartitionMessage::Write`]. In one leadership only, if one is given: where that is over, the answer is
-    /// [`RegionError::NotLeader`].
+    /// Executes a transaction through [`PartitionMessage::Write`].
+    ///
+    /// # Errors
+    /// Returns [`RegionError::NotLeader`] if `only_in` is set and that leadership epoch has ended.
+    /// Also fails if the partition rejects the write or is unavailable.
     pub async fn write(
         &self,
         only_in: Option<Epoch>,
@@ -107,33 +109,37 @@ impl PartitionHandle {
         answer.await.map_err(|_| self.has_failed(true))?
     }
 
-    /// Sends a message; false when the partition has stopped. Writes may be begun before this returns.
+    /// Sends a message, or returns `false` if the partition has stopped. A write may start
+    /// executing before this returns.
     pub fn send(&self, message: PartitionMessage) -> bool {
         let mailbox = Arc::clone(&self.mailbox.read());
         mailbox.send(message)
     }
 
-    /// Waits until everything that was admitted is finished, and what was agreed on is in the rows.
-    /// An error says that what it was at may still be written.
+    /// Waits until all admitted writes have completed and all committed entries are applied.
+    ///
+    /// # Errors
+    /// An error means that earlier writes may still take effect.
     pub async fn drain(&self) -> Result<(), RegionError> {
         let drained = self.ask(PartitionMessage::Drain).await;
         let drained = drained.ok_or_else(|| self.has_failed(false))?;
         drained.map_err(|why| RegionError::unavailable(format!("partition {}: {why}", self.partition)))
     }
 
-    /// Lets the partition alone: returns when nothing of it is on its way to the disk, and nothing more will be. False when it has
-    /// failed meanwhile, and is started again unless it is [abandoned](Self::is_abandoned).
+    /// Stops the partition's writes and waits until no write is in flight. Returns `false` if the
+    /// partition failed, in which case it is restarted unless it is
+    /// [abandoned](Self::is_abandoned).
     pub async fn leave(&self) -> bool {
         self.ask(PartitionMessage::Leave).await.is_some()
     }
 
-    /// Goes on with what the store has. False when it has failed meanwhile, and is started again from there, or is
-    /// [abandoned](Self::is_abandoned).
+    /// Resumes the partition from its stored state. Returns `false` if the partition failed, in
+    /// which case it restarts from that state unless it is [abandoned](Self::is_abandoned).
     pub async fn go_on(&self) -> bool {
         self.ask(PartitionMessage::Return).await.is_some()
     }
 
-    /// What the partition answers; none when it has failed.
+    /// Sends a request and waits for the response. Returns `None` if the partition has failed.
     async fn ask<T>(&self, message: impl FnOnce(oneshot::Sender<T>) -> PartitionMessage) -> Option<T> {
         let (reply, answer) = oneshot::channel();
         if !self.send(message(reply)) {

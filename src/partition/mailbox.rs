@@ -1,8 +1,11 @@
-//! A partition's mailbox, in which the partition itself lies while nobody works on it (decision 0043).
+//! A partition's mailbox, which also holds the partition itself while it is idle (decision 0043).
 //!
-//! Whoever brings a message takes the partition out. What takes microseconds they do themselves, and put it back: so a write begins in the
-//! task of its client, and is answered by the committer's thread. A raft group applies its entries, too. All else is left to the partition's
-//! actor. Nobody waits for a partition that is out: what comes meanwhile stays in the mailbox, in order, and the actor does it.
+//! A sender takes the idle partition out of the mailbox. If the message takes only microseconds,
+//! the sender processes it inline and puts the partition back. A write therefore starts on the
+//! client's task and completes on the committer thread. Raft groups also apply their entries
+//! inline. All other work is handed to the partition's actor.
+//!
+//! Senders never wait for a busy partition. Their messages are queued in order for the actor.
 
 use std::any::Any;
 use std::collections::VecDeque;
@@ -17,29 +20,29 @@ use crate::context::partition_queue::PartitionQueue;
 use crate::partition::actor::PartitionShell;
 use crate::partition::message::PartitionMessage;
 
-/// What the actor of a partition is told.
+/// A message to the partition's actor.
 pub(super) enum Turn {
-    /// Do what waits in the mailbox, and put the partition back.
+    /// Process the queued messages and return the partition to the mailbox.
     Work(Box<PartitionShell>),
-    /// Somebody else's work on the partition has panicked with this. Fail by it, so that the supervisor hears of it.
+    /// Inline processing panicked with this payload. Resume the panic to notify the supervisor.
     Fail(Box<dyn Any + Send>),
 }
 
 #[derive(Default)]
 struct Contents {
-    /// The partition, while nobody works on it.
+    /// The partition, while it is idle.
     partition: Option<Box<PartitionShell>>,
-    /// Empty while the partition is here.
+    /// Queued messages. Empty while the partition is idle.
     waiting: VecDeque<PartitionMessage>,
     has_ended: bool,
 }
 
-/// Of one actor: the next one of the partition has another.
+/// The mailbox of one actor instance. A restarted partition gets a new mailbox.
 pub(crate) struct Mailbox {
-    /// Locked for a look only, never while somebody works.
+    /// Locked only briefly, never while a message is being processed.
     contents: Mutex<Contents>,
     actor: OnceLock<ActorRef<Turn>>,
-    /// Shows how much waits.
+    /// Queue length gauges.
     queue: Arc<PartitionQueue>,
 }
 
@@ -52,9 +55,9 @@ impl fmt::Debug for Mailbox {
 }
 
 impl Mailbox {
-    /// Takes messages in, which wait until the partition is there.
+    /// Creates a mailbox that queues messages until the partition is loaded.
     pub(crate) fn new(queue: &Arc<PartitionQueue>) -> Arc<Self> {
-        // What has waited for an actor before this one is lost.
+        // Messages queued for a previous actor have been dropped.
         queue.set_messages(0);
         queue.set_writes(0);
         Arc::new(Self {
@@ -64,21 +67,21 @@ impl Mailbox {
         })
     }
 
-    /// The partition is loaded.
+    /// Attaches the actor and the loaded partition.
     pub(super) fn begin(&self, actor: ActorRef<Turn>, partition: PartitionShell) {
-        // Only one actor ever has this mailbox.
+        // Cannot fail, because a mailbox has only one actor.
         let _ = self.actor.set(actor);
         self.put_back(Box::new(partition));
     }
 
-    /// Drops the partition and all that waits; whoever waits for an answer hears of it by that.
+    /// Drops the partition and all queued messages, which closes their reply channels.
     pub(super) fn end(&self) {
         let ended = Contents {
             has_ended: true,
             ..Contents::default()
         };
         let dropped = std::mem::replace(&mut *self.contents.lock(), ended);
-        // Not under the lock.
+        // Run the destructors outside the lock.
         drop(dropped);
     }
 
@@ -86,7 +89,7 @@ impl Mailbox {
         self.actor.get().map(|actor| actor.get_id())
     }
 
-    /// Brings a message; false when the partition has ended.
+    /// Processes or queues a message. Returns `false` if the mailbox is closed.
     pub(super) fn send(self: &Arc<Self>, message: PartitionMessage) -> bool {
         let mut contents = self.contents.lock();
         if contents.has_ended {
@@ -110,7 +113,8 @@ impl Mailbox {
         true
     }
 
-    /// Does what a message asks for, in the hands of whoever has sent it. A panic is a bug of the partition, and must not harm them.
+    /// Processes a message on the sender's thread. A panic is a bug in the partition, so it is
+    /// forwarded to the actor and does not affect the sender.
     fn work(self: &Arc<Self>, mut partition: Box<PartitionShell>, message: PartitionMessage) {
         let worked = catch_unwind(AssertUnwindSafe(move || {
             partition.process(self, message);
@@ -121,14 +125,14 @@ impl Mailbox {
         }
     }
 
-    /// What waits, in order.
+    /// Removes and returns all queued messages, in order.
     pub(crate) fn take_waiting(&self) -> VecDeque<PartitionMessage> {
         let mut contents = self.contents.lock();
         self.queue.set_messages(0);
         std::mem::take(&mut contents.waiting)
     }
 
-    /// Ends somebody's work on the partition. What has come meanwhile is for the actor.
+    /// Returns the partition to the mailbox, or hands it to the actor if messages have been queued.
     pub(super) fn put_back(&self, partition: Box<PartitionShell>) {
         let mut contents = self.contents.lock();
         if contents.waiting.is_empty() && !contents.has_ended {
@@ -144,7 +148,7 @@ impl Mailbox {
             .actor
             .get()
             .expect("the actor is attached before the partition");
-        // An error means that it has ended, and the partition with it.
+        // An error means that the actor has stopped, so the partition is dropped too.
         let _ = actor.cast(turn);
     }
 }

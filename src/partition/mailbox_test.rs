@@ -1,4 +1,4 @@
-//! Who does what a partition is told.
+//! Tests which partition messages run inline in the sender and which run in the actor.
 
 use bytes::Bytes;
 use tokio::sync::oneshot;
@@ -12,7 +12,7 @@ use crate::partition::engine::tests::{pending_write, record_of};
 use crate::partition::supervisor::Supervisor;
 use crate::replication::kit_test::{P, TestNode, run_all_tasks};
 
-/// A partition with its actor, of a node that writes nothing.
+/// Starts a partition actor on a node whose committer never writes.
 async fn partition() -> (Arc<NodeContext>, PartitionHandle) {
     let context = TestNode::start(1, &[]).await.context;
     let supervisor = ractor::Actor::spawn(None, Supervisor, Arc::clone(&context));
@@ -31,7 +31,7 @@ async fn a_write_is_begun_by_its_client_and_answered_by_the_committer_unless_oth
         assert!(handle.send(PartitionMessage::Write(write)));
         answer
     };
-    // While this test awaits nothing, no actor runs.
+    // The actor cannot run until this test awaits.
     let mut alone = send();
     assert!(context.partitions.read(P, |view| view.is_writing));
     handle.send(PartitionMessage::Written(Ok(())));

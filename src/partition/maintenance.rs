@@ -1,5 +1,6 @@
-//! What a partition does for no client: it takes over rows of other regions, repairs its own, and forgets. Each is an entry like any
-//! other, but for repairs, which are this node's own business.
+//! Partition maintenance: resync from other regions, repair, log truncation and purging of
+//! idempotency records. Each operation is a normal replicated entry, except for repairs that are
+//! local to this node.
 
 use std::collections::VecDeque;
 use std::fmt::Display;
@@ -20,20 +21,24 @@ use crate::storage::partition::{EntryBuilder, EntryError, check_room, join_rows,
 use crate::wire::raft::encode_applied;
 use crate::wire::snapshot::StoredJoin;
 
-/// What an entry does alone, for no client.
+/// An internal operation that occupies a whole entry.
 #[derive(Debug)]
 pub enum Maintenance {
-    /// Take over rows of another region, in steps: the next one is sent when this one is told to be done.
+    /// Runs one step of a resync from another region. The next step is sent after this step
+    /// completes.
     TakeRows(RowsStep),
-    /// Forget the oldest log entries. Small as it is, the store lets it through even when the disk is full.
+    /// Truncates the oldest log entries. The write is small enough for the store to accept it on a
+    /// full disk.
     CutLog(Cut),
-    /// Forget these outcomes of writes with an idempotency key, if they have expired.
+    /// Purges these idempotency records if they have expired.
     ForgetOutcomes(Vec<AgedOutcome>),
-    /// Take over rows that most regions have differently, as was found at this vector; but those that have changed since.
+    /// Adopts the rows that a majority of regions had at the given version vector, except for rows
+    /// that have changed since.
     Adopt(Vec<RowRepair>, VersionVector),
-    /// The same of this node alone, with rows that most nodes of its region have.
+    /// Adopts, on this node only, the rows that a majority of the region's nodes had at the given
+    /// version vector.
     AdoptAlone(Vec<RowRepair>, VersionVector),
-    /// Make rows of this node right that have changed without being written.
+    /// Repairs corrupt rows on this node.
     Repair(Vec<Repair>),
 }
 
@@ -52,26 +57,28 @@ impl Maintenance {
 
 type Wanted = (Maintenance, Option<WhenTaken>);
 
-/// Tells whoever waits for maintenance, if somebody does.
+/// Sends the result of a maintenance operation to its caller, if any.
 pub(super) fn tell(done: Option<WhenTaken>, result: Result<(), String>) {
     if let Some(done) = done {
-        // An error means that nobody waits any more.
+        // The caller may have stopped waiting.
         let _ = done.send(result);
     }
 }
 
-/// Maintenance that waits. It comes before clients, since a busy partition would never get to it.
+/// Pending maintenance. Takes priority over client writes, which would otherwise starve it on a
+/// busy partition.
 #[derive(Default)]
 pub(super) struct MaintenanceQueue {
     waiting: VecDeque<Wanted>,
-    /// It needs no other node.
+    /// Pending local repair, which needs no consensus.
     repair: Option<Wanted>,
-    /// How many pieces of another region's rows this leader has had kept aside, one after the other.
+    /// Number of consecutive resync batches that this leader has staged.
     pub(super) staged: u32,
 }
 
 impl MaintenanceQueue {
-    /// Takes the place of what waits of the same kind: nobody waits for that any more.
+    /// Queues an operation, replacing any queued operation of the same kind, whose caller has
+    /// stopped waiting.
     pub(super) fn add(&mut self, maintenance: Maintenance, done: Option<WhenTaken>) {
         if let Maintenance::Repair(_) | Maintenance::AdoptAlone(..) = maintenance {
             self.repair = Some((maintenance, done));
@@ -87,14 +94,14 @@ impl MaintenanceQueue {
         self.waiting.is_empty() && self.repair.is_none()
     }
 
-    /// Nothing is done that needs others.
+    /// Rejects all queued operations that need consensus.
     pub(super) fn refuse(&mut self, why: &dyn Display) {
         for (_, done) in self.waiting.drain(..) {
             tell(done, Err(why.to_string()));
         }
     }
 
-    /// The next that is still of use.
+    /// Returns the next operation that is still valid, rejecting invalid operations along the way.
     pub(super) fn next(&mut self, store: &dyn Store, state: &PartitionState) -> Option<Wanted> {
         while let Some((mut next, done)) = self.waiting.pop_front() {
             match self.check(&mut next, store, state) {
@@ -115,12 +122,14 @@ impl MaintenanceQueue {
             return Err("the partition's leadership changed, so the resync must restart".to_owned());
         }
         match next {
-            // Before the others agree: it cannot be stopped half-way, when nobody can read the partition.
+            // Check disk space before proposing. A join cannot be aborted halfway, and the
+            // partition is unreadable until it completes.
             Maintenance::TakeRows(RowsStep::Join) => {
                 check_room(store, state.partition).map_err(|error| error_chain(&error))
             }
             Maintenance::Adopt(rows, seen) | Maintenance::AdoptAlone(rows, seen) => {
-                // An equal row does not tell that nothing has happened to it. Without the log nobody knows: the next scrub looks again.
+                // A row may have changed and changed back, which only the log can reveal. Without
+                // the log, leave the rows to the next scrub.
                 let Ok(Some(changed)) = rows_changed(store, state.partition, seen, &state.vector) else {
                     let why = "the log no longer covers the changes since the rows were compared";
                     return Err(why.to_owned());
@@ -134,8 +143,8 @@ impl MaintenanceQueue {
 }
 
 impl PartitionEngine {
-    /// Makes rows right that are not what was written: on this node only, so that nobody has to agree to it. Nothing may be under way
-    /// that rests on them.
+    /// Starts a pending repair, which is local to this node and needs no consensus. Runs only while
+    /// no entry that could depend on the corrupt rows is in flight.
     pub(super) fn next_repair(&mut self, now: WallTime) -> Option<Command> {
         let ended = self.ended();
         if ended.is_none() && (self.trouble.is_some() || !self.is_idle()) {
@@ -163,12 +172,12 @@ impl PartitionEngine {
         }
     }
 
-    /// All rows of another region are there: they are joined with those of the partition, in several writes.
+    /// Joins the fully staged rows of another region into the partition, using multiple writes.
     pub(super) fn join(&mut self, mut entry: InFlight) -> Command {
-        // Such an entry is applied by itself.
+        // A join entry is never batched with other entries.
         let applied = entry.agreed.pop().map(|agreed| {
             let applied = encode_applied(&agreed.applied).into();
-            // It is passed over when the rows are there, and done again when they are not.
+            // Requeue the entry. It is skipped if the join succeeds, and retried otherwise.
             self.member().agreed.push_front(agreed);
             applied
         });
@@ -181,14 +190,14 @@ impl PartitionEngine {
         }))
     }
 
-    /// Nobody may read the rows any more. When all is in its place, they are read again.
+    /// Marks the partition as unreadable until the install completes and the state is reloaded.
     pub(super) fn begin_changing(&mut self) {
         self.trouble = Some(Trouble::Installing);
         self.context.partitions.begin_writing(self.partition);
         self.show_copy(false, self.is_filled);
     }
 
-    /// A step of taking over rows is done that one write does.
+    /// Records the completion of a single-write resync step.
     pub(super) fn note_step(&mut self, step: &RowsStep) {
         self.maintenance.staged = match step {
             RowsStep::Stage { number, .. } => number + 1,
@@ -199,16 +208,16 @@ impl PartitionEngine {
         }
     }
 
-    /// A snapshot, or rows of another region, are in their place, or could not be put there.
+    /// Handles the result of installing a snapshot or joining another region's rows.
     pub(super) fn installed(&mut self, result: Result<(), String>) {
         let joining = self.joining.take();
         if joining.is_none() {
-            // The log of the snapshot may hold it, or have been cut before it: nobody here can tell.
+            // This node cannot determine whether the snapshot includes its outstanding proposal.
             self.forget_proposed(
                 "this node lost leadership of the partition and received a snapshot from the new leader",
             );
         }
-        // What was installed in part is finished by reading the state.
+        // Reloading completes a partial install.
         self.reload();
         if let Err(why) = &result {
             tracing::error!(region = %self.context.identity.region, partition = %self.partition, %why, "failed to install rows");
@@ -217,7 +226,8 @@ impl PartitionEngine {
             Some(waiting) => {
                 match &result {
                     Ok(()) => self.context.groups.note_joined(self.partition),
-                    // What was agreed on is done again, in a second and not at once.
+                    // Retry the committed entry after the store recovery delay instead of
+                    // immediately.
                     Err(why) if self.trouble.is_none() => self.wait_for_store(why.clone(), false),
                     Err(_) => {}
                 }

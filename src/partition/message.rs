@@ -1,4 +1,4 @@
-//! What a partition is told.
+//! Messages that a partition receives.
 
 use std::sync::Arc;
 
@@ -21,84 +21,86 @@ use crate::raft::Agreed;
 use crate::storage::partition::SnapshotReceiver;
 use crate::wire::messages::RewindReason;
 
-/// Where answers to remote commits go. Must only note or send them.
+/// Sink for responses to remote commits. Implementations must only record or send the response.
 pub trait Receipts: Send + Sync + 'static {
-    /// Everything that `vector` covers is durably applied.
+    /// Acknowledges that all changes covered by `vector` are durably applied.
     fn applied(&self, partition: PartitionId, vector: VersionVector);
 
-    /// The partition must be sent again, from `vector` on.
+    /// Requests that the partition's changes after `vector` be resent.
     fn rewind(&self, partition: PartitionId, vector: VersionVector, reason: RewindReason, detail: String);
 }
 
 #[derive(Clone)]
 pub struct Origin {
-    /// The region that sent it, which need not have made it.
+    /// Region that sent the commits, which may have relayed them from another region.
     pub region: RegionId,
-    /// Where it hears what became of it; none for what this region has asked for.
+    /// Sink for acknowledgments. `None` for fetched commits.
     pub receipts: Option<Arc<dyn Receipts>>,
 }
 
-/// A snapshot of which all chunks are there.
+/// A fully received snapshot.
 pub struct Arrived {
     pub receiver: Box<SnapshotReceiver>,
-    /// The last entry that is in it.
+    /// Index of the last Raft entry included in the snapshot.
     pub upto: Option<RaftIndex>,
 }
 
-/// What a partition says when it has nothing under way any more: an error, why that may still turn up in its rows which it had
-/// under way before.
+/// Result of draining a partition. An error gives the reason that earlier writes may still take
+/// effect.
 pub type Drained = Result<(), String>;
 
-/// Where it is told what became of maintenance.
+/// Channel for the result of a maintenance operation.
 pub type WhenTaken = oneshot::Sender<Result<(), String>>;
 
-/// A write, and who waits for it.
+/// A queued transaction and its reply channel.
 pub struct PendingWrite {
     pub transaction: Transaction,
-    /// In which leadership it may be made only, if not in any.
+    /// If set, the write may execute only in this leadership epoch.
     pub only_in: Option<Epoch>,
-    /// Held until it is answered, so that the queue is bounded.
+    /// Held until the response is sent, which bounds the queue.
     pub admission: Admission,
-    /// Where the answer goes; nobody may be there any more.
+    /// Reply channel. The receiver may have been dropped.
     pub reply: oneshot::Sender<Result<WriteResult, RegionError>>,
 }
 
 pub enum PartitionMessage {
-    /// Make writes, all or none, and answer when they are durable and visible.
+    /// Executes writes atomically and responds once they are durable and visible.
     Write(PendingWrite),
-    /// Take in commits of other replicas, in log order.
+    /// Delivers remote commits, in log order.
     Offer {
         origin: Origin,
         commits: Vec<EncodedCommit>,
-        /// Holds the lane's place in the queue until they are taken in.
+        /// The lane's backpressure permit, held until the commits have been offered to the inbox.
         permit: Option<tokio::sync::OwnedSemaphorePermit>,
     },
-    /// The entry in flight is on disk, or not.
+    /// Result of writing the in-flight entry.
     Written(Result<(), StoreError>),
-    /// See whether held commits have waited long enough to ask for what they lack.
+    /// Fetches the missing dependencies of buffered commits that have timed out.
     CheckMissing,
-    /// A fetch of missing commits has ended, with what no other region had, if so.
+    /// A fetch has finished. Contains the range that no region could supply, if any.
     FetchEnded(Option<Missing>),
-    /// Fetch what a third region has of `origin` and this one lacks, since the direct link does not bring it.
+    /// Fetches the changes in `vector` that `holder` has and that the direct link from their origin
+    /// is not delivering.
     CatchUp { holder: RegionId, vector: VersionVector },
-    /// Do this when nothing else is under way. Whoever waits for it is told.
+    /// Runs maintenance once no entry is in flight, and notifies the caller, if any.
     Maintain(Maintenance, Option<WhenTaken>),
-    /// This node leads the partition's group from now on, or does not any more.
+    /// This node gained (`Some`) or lost (`None`) leadership of the partition's Raft group.
     Led(Option<Leadership>),
-    /// Apply what the group has agreed on, in order.
+    /// Applies committed Raft entries, in order.
     Agreed(Vec<Agreed>, WhenApplied),
-    /// The region knows under which name it makes changes.
+    /// The region's replica ID has been confirmed.
     Named,
-    /// Put a snapshot into the place of what the partition has.
+    /// Replaces the partition's contents with a snapshot.
     Install(Arrived, WhenApplied),
-    /// That has ended, one way or the other.
+    /// Result of installing a snapshot or joining another region's rows.
     InstallEnded(Result<(), String>),
-    /// This node gives its copy up: write nothing more, and tell when nothing is on its way to the disk.
+    /// Stops writing so that the replica can be dropped, and responds once no write is in flight.
     Leave(oneshot::Sender<()>),
-    /// It is gone, or stays after all: go on with what the store has, and tell.
+    /// Resumes from the stored state after a replica drop has completed or been canceled, then
+    /// responds.
     Return(oneshot::Sender<()>),
-    /// The store works again: go on with what it has.
+    /// Resumes from the stored state after the store has recovered.
     Reload,
-    /// Finish what was admitted, then tell.
+    /// Responds once all admitted writes have completed.
     Drain(oneshot::Sender<Drained>),
 }

@@ -1,8 +1,11 @@
-//! A partition of this region: the one path of a write, local or remote. Each has an actor, which [`supervisor`] starts again when it
-//! fails; `reading` answers from its rows, and [`fetch`] asks other regions for commits that it misses.
+//! Partitions of the local region, through which all local and remote writes pass. Each partition
+//! has an actor, which [`supervisor`] restarts on failure. `reading` serves reads from the rows,
+//! and [`fetch`] requests missing commits from other regions.
 //!
-//! One entry is in flight; what arrives meanwhile forms the next (natural group commit). Clients and the committer's thread do what is
-//! quick themselves (`mailbox`). An actor has no name: ractor's registry is process-wide, and several regions may run in one process.
+//! One entry is in flight at a time, and work that arrives in the meantime forms the next entry
+//! (group commit). Client tasks and the committer thread process cheap messages inline (`mailbox`).
+//! Actors are unnamed, because ractor's registry is process-wide and one process can run several
+//! regions.
 
 mod actor;
 mod engine;

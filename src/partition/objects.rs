@@ -1,4 +1,4 @@
-//! Reads objects from applied state: a version, an upload, a listing of a bucket.
+//! Reads object versions, multipart uploads and bucket listings from the applied state.
 
 use std::ops::ControlFlow;
 use std::sync::Arc;
@@ -23,10 +23,11 @@ use crate::wire::keys::names::{Listing, NameKey};
 use crate::wire::keys::row::RowKey;
 use crate::wire::values;
 
-/// How often the current version is looked for that is removed each time before it is read.
+/// Maximum attempts to read the current version, which can be removed between the index lookup and
+/// the row read.
 const LOOKS_MAX: usize = 8;
 
-/// Answers a question about the objects of a bucket.
+/// Executes a query on the objects of a bucket.
 pub(crate) fn read(
     store: &dyn Store,
     count: PartitionCount,
@@ -66,7 +67,7 @@ pub(crate) fn read(
     })
 }
 
-/// What a row of an object shows, with its stamp.
+/// Returns the timestamp and visible value of an object row.
 fn shown(
     rows: &StoredRows<'_>,
     record: &RecordId,
@@ -78,7 +79,7 @@ fn shown(
     })
 }
 
-/// What was said of a version after it was written, in a row of its own.
+/// Returns the tags or ACL that were set in the separate row `part` after the version was written.
 fn said_later(
     rows: &StoredRows<'_>,
     record: &RecordId,
@@ -98,7 +99,7 @@ fn said_later(
     }))
 }
 
-/// The version of an object that is wanted, or the current one.
+/// Reads the requested version of an object, or the current version if `wanted` is `None`.
 fn version(
     rows: &StoredRows<'_>,
     record: &RecordId,
@@ -132,7 +133,8 @@ fn version(
     Ok(None)
 }
 
-/// An upload, and so many parts behind a number, of which one comes with its bytes.
+/// Reads an upload and up to `limit` parts after part number `after`. Inline data is included only
+/// for part number `whole`.
 fn upload(
     rows: &StoredRows<'_>,
     record: &RecordId,
@@ -180,19 +182,19 @@ fn upload(
     Ok(view)
 }
 
-/// Two pages of a listing as one.
+/// Merges two pages of a listing into one page of at most `limit` entries.
 pub(crate) fn join(one: ObjectPage, other: ObjectPage, limit: usize) -> ObjectPage {
-    // Whoever has more has it behind that place: what the other has there is for the next page.
+    // The merged page is complete only up to the lower cursor. Later entries belong to the next
+    // page.
     let mut next = one.next.into_iter().chain(other.next).min();
     let mut entries = one.entries;
     entries.extend(other.entries);
     entries.sort_by(|one, other| one.place.cmp(&other.place));
-    // Both may have keys with a common prefix.
+    // Both pages can contain the same common prefix.
     entries.dedup_by(|one, other| one.place == other.place);
     if let Some(next) = &next {
         entries.retain(|entry| entry.place <= *next);
     }
-    // `>`: exactly so many fit.
     if entries.len() > limit {
         entries.truncate(limit);
         next = entries.last().map(|last| last.place.clone());
@@ -200,7 +202,7 @@ pub(crate) fn join(one: ObjectPage, other: ObjectPage, limit: usize) -> ObjectPa
     ObjectPage { entries, next }
 }
 
-/// Lists a bucket: the names first, then what each key has.
+/// Lists a bucket by scanning its keys and then expanding each key's versions or uploads.
 struct Lister<'a> {
     store: &'a dyn Store,
     count: PartitionCount,
@@ -217,7 +219,8 @@ impl Lister<'_> {
             Listed::Versions => {
                 let hidden = self.names(RecordType::Object, true)?;
                 let both = join(self.names(RecordType::Object, false)?, hidden, limit);
-                // Once more: what was deleted in between was in neither.
+                // Scan the hidden keys again, because a key deleted between the first two scans
+                // appears in neither.
                 join(self.names(RecordType::Object, true)?, both, limit)
             }
         };
@@ -225,7 +228,7 @@ impl Lister<'_> {
             entries: Vec::new(),
             next: names.next,
         };
-        // The page before has ended in the midst of a key.
+        // The previous page ended partway through a key's entries.
         if let Some(ObjectPlace { name, id: Some(id) }) = &self.listing.after
             && self.listing.common_prefix(name).is_none()
             && name.starts_with(&self.listing.prefix)
@@ -233,7 +236,7 @@ impl Lister<'_> {
             self.push_all_of(name, Some(id), &mut page.entries)?;
         }
         for entry in names.entries {
-            // `>`: one more than wanted tells that there are more.
+            // One extra entry indicates that another page follows.
             if page.entries.len() > limit {
                 break;
             }
@@ -249,7 +252,8 @@ impl Lister<'_> {
         Ok(page)
     }
 
-    /// Keys, each with what the listing index says of it, and what they have in common. All with a common prefix are passed over at once.
+    /// Scans the listing index for keys and common prefixes. Keys under a common prefix are skipped
+    /// with a single seek.
     fn names(&self, record_type: RecordType, is_hidden: bool) -> Result<ObjectPage, ReadError> {
         let listing = self.listing;
         let after = listing.after.as_ref().map(|place| place.name.as_str());
@@ -261,7 +265,7 @@ impl Lister<'_> {
             after,
         };
         let mut page = ObjectPage::default();
-        // Where the page before has ended with a common prefix, all of that was shown.
+        // If the previous page ended with a common prefix, skip all keys under it.
         let shown = after.filter(|after| listing.common_prefix(after) == Some(*after));
         let mut passed = shown.map(str::to_owned);
         loop {
@@ -309,14 +313,15 @@ impl Lister<'_> {
         self.within.is_none_or(|within| within.has(record))
     }
 
-    /// All versions or uploads of a key, behind one of them if that is given; few more than are wanted.
+    /// Appends the versions or uploads of a key, starting after `after` if given. Stops once the
+    /// page limit is exceeded.
     fn push_all_of(
         &self,
         name: &str,
         after: Option<&str>,
         entries: &mut Vec<ObjectEntry>,
     ) -> Result<(), ReadError> {
-        // What is no key has nothing.
+        // An invalid key has no entries.
         let Ok(key) = Key::new(name) else { return Ok(()) };
         let mut record = RecordId::new(self.listing.bucket.clone(), RecordType::Object, key);
         if !self.has(&record) {
@@ -343,10 +348,10 @@ impl Lister<'_> {
     ) -> Result<(), ReadError> {
         let (null, current) = (null_version(), rows.summary(record)?);
         let row = rows.row(&record.clone().sub_row(null.clone()))?;
-        // It stands where its stamp says, in the midst of the others.
+        // The `null` version is ordered among the other versions by its timestamp.
         let mut unversioned = row.and_then(|row| ObjectSummary::of(&null, &row));
         let after = match (after, &unversioned) {
-            // So clients may call its place.
+            // Clients can pass `null` as the version marker.
             (Some(NULL_VERSION), Some(unversioned)) => Some(unversioned.order()),
             (Some(after), _) => SubKey::new(after).ok(),
             (None, _) => None,
@@ -361,7 +366,7 @@ impl Lister<'_> {
                 },
                 shown: ListedObject::Version { summary, is_current },
             });
-            // `>`: one more than wanted tells that there are more.
+            // One extra entry indicates that another page follows.
             entries.len() > self.listing.limit
         };
         let range = RowKey::parts_range(rows.partition, record, after.as_ref().map(SubKey::as_str));
@@ -395,7 +400,7 @@ impl Lister<'_> {
         entries: &mut Vec<ObjectEntry>,
     ) -> Result<(), ReadError> {
         let mut passed = after.and_then(behind_upload);
-        // `<=`: one more than wanted tells that there are more.
+        // One extra entry indicates that another page follows.
         while entries.len() <= self.listing.limit
             && let Some((part, row)) = rows.next_row(record, passed.as_ref())?
         {

@@ -1,5 +1,5 @@
-//! Listings of buckets against a plain list of keys, whole and from nodes that have half of the partitions each; and what is read of objects
-//! whose versions come and go.
+//! Tests object reads as versions are added and removed. Also compares bucket listings with a plain
+//! key list, both on one node and merged from two nodes that each hold half of the partitions.
 
 use std::collections::BTreeSet;
 
@@ -45,7 +45,7 @@ impl Node {
         }
     }
 
-    /// Changes an object. Gives the stamp of the first change.
+    /// Applies an operation to an object and returns the version of its first change.
     fn write(&mut self, key: &str, operation: Operation) -> Version {
         let write = WriteRequest::new(bucket(), Key::new(key).unwrap(), Precondition::None, operation);
         let partition = partition_of(&write.namespace, &write.key, count());
@@ -99,7 +99,8 @@ impl Node {
         }
     }
 
-    /// All pages of a listing, put together of the answers of two nodes or not.
+    /// Collects all pages of a listing. If `is_shared` is set, merges each page from two halves of
+    /// the partitions.
     fn list(&self, listing: &ObjectListing, is_shared: bool) -> Vec<ObjectEntry> {
         let (mut listing, mut entries) = (listing.clone(), Vec::new());
         loop {
@@ -220,7 +221,7 @@ fn the_newest_version_is_the_current_one_whatever_comes_and_goes() {
         });
         assert!(shown.eq(order.map(|id| (id, *id == marker))), "{versions:?}");
     }
-    // Where a client has heard of `null`, it goes on behind that.
+    // A listing can resume after the `null` version.
     let behind = ObjectListing {
         after: Some(ObjectPlace {
             name: "k".to_owned(),

@@ -1,4 +1,5 @@
-//! Reads from applied state: point reads, parts of sets and maps, listings, the conflict ledger.
+//! Reads from the applied state: point reads, set members, map fields, listings and the conflict
+//! log.
 
 use std::ops::ControlFlow;
 
@@ -43,8 +44,8 @@ impl From<DecodeError> for RegionError {
     }
 }
 
-/// Puts a page together out of what `make` makes of a range, with the bytes that each takes; none of what is left out. Whether there is
-/// more behind it.
+/// Scans `range` into a page and returns the items and whether more remain. `make` converts each
+/// entry to an item and its size in bytes, or returns `None` to skip it.
 fn page<T>(
     store: &dyn Store,
     family: Family,
@@ -57,7 +58,7 @@ fn page<T>(
         let Some((next, size)) = make(key, value)? else {
             return Ok(ControlFlow::Continue(()));
         };
-        // `>=`: one more may go over the limit of bytes by its own size.
+        // The last item may take the page over the byte limit.
         if found.len() == limit || bytes >= limits::LISTING_BYTES_MAX {
             is_cut = true;
             return Ok(ControlFlow::Break(()));
@@ -101,7 +102,7 @@ impl Reader<'_> {
     }
 }
 
-/// Some of the partitions: of what is not stored by partition, the rest is left out.
+/// Restricts a scan of data that is not stored by partition to a subset of the partitions.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Within {
     pub(crate) part: PartitionSet,
@@ -115,7 +116,7 @@ impl Within {
     }
 }
 
-/// Keys of records of one type, without what has expired.
+/// Lists the keys of unexpired records of one type.
 pub(crate) fn list(
     store: &dyn Store,
     listing: &Listing<'_>,
@@ -155,15 +156,15 @@ pub(crate) fn list(
     Ok(ListingPage { keys, next })
 }
 
-/// Entries of the ledger as they are stored, in the order of their keys, which is that of time.
+/// Encoded conflict log entries in key order, which is chronological.
 #[derive(Debug)]
 pub(crate) struct Ledger {
     pub(crate) entries: Vec<(Bytes, Bytes)>,
-    /// There are more.
+    /// Whether more entries follow.
     pub(crate) is_cut: bool,
 }
 
-/// Entries of the ledger about records of some namespaces, from a key on, oldest first.
+/// Reads the conflict log entries of the matching namespaces, oldest first, starting at key `from`.
 pub(crate) fn ledger(
     store: &dyn Store,
     is_wanted: impl Fn(&Namespace) -> bool,
@@ -191,7 +192,8 @@ pub(crate) fn ledger(
 }
 
 impl Ledger {
-    /// As clients see it. The cursor is the key of the last entry, in hexadecimal.
+    /// Decodes the entries into a page for clients. The cursor is the hex-encoded key of the last
+    /// entry.
     pub(crate) fn into_page(self) -> Result<ConflictPage, RegionError> {
         let last = self.entries.last().map(|(key, _)| key.clone());
         let mut conflicts = Vec::with_capacity(self.entries.len());
@@ -212,7 +214,7 @@ impl Ledger {
     }
 }
 
-/// The first key after the one that a cursor names.
+/// Returns the smallest key after the key encoded in `cursor`.
 pub(crate) fn start_after(cursor: &str) -> Result<Vec<u8>, RegionError> {
     let invalid = || {
         RegionError::Invalid(
@@ -245,7 +247,7 @@ mod tests {
         for bad in [
             "",
             "00",
-            // One digit short, with signs, in capitals, with a character of two bytes, one key too long.
+            // One digit short, a sign, uppercase, a two-byte character, and one byte too long.
             "0000000000000102000900000000000000a",
             "0000000000000102000900000000000000+a",
             "00000000000001020009000000000000000A",

@@ -1,5 +1,5 @@
-//! What a partition reads from the store: when its actor starts, and again whenever nobody knows what is there. What keeps it from working
-//! meanwhile, and who waits until all that was begun has an outcome.
+//! Loads a partition's state at startup and whenever the stored state is uncertain. Also tracks the
+//! conditions that block writes, and pending drain requests.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -22,18 +22,19 @@ use crate::ports::clock::Clock as _;
 use crate::ports::error_chain;
 use crate::storage::partition::{LoadError, load, read_digest};
 
-/// Why a partition does not take writes.
+/// Reason that a partition does not accept writes.
 pub(super) enum Trouble {
-    /// For good, until the node is restarted.
+    /// Stopped until the node restarts.
     Stopped(String),
-    /// Until the store answers again. Then the state is read anew, if what is stored may be another one by then.
+    /// Waiting for the store to recover. The state is then reloaded, unless it is known to be
+    /// unchanged.
     Store { why: String, is_state_known: bool },
-    /// Until a snapshot is in its place, or rows of another region are; then the state is read anew.
+    /// Installing a snapshot or another region's rows. The state is reloaded afterward.
     Installing,
 }
 
 impl PartitionEngine {
-    /// Loads the partition and puts it into the table.
+    /// Loads the partition and publishes its state to the partition table.
     pub(super) fn load(context: Arc<NodeContext>, partition: PartitionId) -> Result<Self, LoadError> {
         let mut engine = Self {
             partition,
@@ -58,12 +59,12 @@ impl PartitionEngine {
         };
         engine.read()?;
         let context = &engine.context;
-        // Of an actor that has failed before this one.
+        // Clear any pending commit left by a previous actor that failed.
         context.health.commit_ended(partition, context.clock.tick());
         Ok(engine)
     }
 
-    /// Reads state, digest, usage and copy from the store, and shows them.
+    /// Loads and publishes the state, digest, usage and replica status.
     fn read(&mut self) -> Result<(), LoadError> {
         let (context, partition) = (Arc::clone(&self.context), self.partition);
         let loaded = load(
@@ -79,7 +80,8 @@ impl PartitionEngine {
             );
         }
         let copy = read_copy(&context, partition)?;
-        // Before the table: whoever waits there uses configurations at once, and promises begin behind the stamps that it shows.
+        // Do this before publishing the state. Waiters use the configuration immediately, and
+        // closed timestamps start after the published timestamps.
         context.refresh_partition(partition)?;
         if !mutation::is_on(Mutation::ForgetLastStamp) {
             context.hybrid_clock.observe(loaded.state.last_hlc);
@@ -93,23 +95,25 @@ impl PartitionEngine {
             view.stopped = self.stopped_because();
             view.differs_from_leader = false;
             view.raft_applied = copy.applied.unwrap_or_default();
-            // It may be here now. What still lacks something after this says so again.
+            // The missing commits may be present now. Any remaining gap will be reported again.
             view.missing = None;
         });
         self.show_copy(copy.is_whole, copy.is_filled);
-        // A write whose outcome was unknown may have turned out to be there, also that of an actor that has failed.
+        // A write with an unknown outcome, possibly by a failed actor, may have added chunk
+        // references.
         context.new_references.note_unknown();
         Ok(())
     }
 
-    /// Reads all of it again: nobody knows what is there.
+    /// Reloads all state from the store.
     pub(super) fn reload(&mut self) {
         let read = self.read();
         self.take_up(read);
     }
 
-    /// Forgets an entry of which nothing was written, and never will be. Only the digest was where it would have been: the rest is as it was, and
-    /// where a disk is full this happens with each write.
+    /// Rolls back an entry that was not and never will be written. Building the entry changed only
+    /// the digest, so only the digest is reloaded. This must be cheap, because it happens on every
+    /// write while the disk is full.
     pub(super) fn take_back(&mut self) {
         let read = self.read_digest();
         self.take_up(read);
@@ -124,7 +128,7 @@ impl PartitionEngine {
         Ok(())
     }
 
-    /// The store works again.
+    /// Resumes after the store has recovered.
     pub(super) fn recovered(&mut self) {
         match self.trouble {
             Some(Trouble::Store {
@@ -134,7 +138,7 @@ impl PartitionEngine {
         }
     }
 
-    /// Goes on with what was read.
+    /// Resumes if the reload succeeded, and otherwise waits for the store.
     fn take_up(&mut self, read: Result<(), LoadError>) {
         if let Err(error) = read {
             let error = error_chain(&error);
@@ -147,7 +151,7 @@ impl PartitionEngine {
         self.context.partitions.announce(self.partition);
     }
 
-    /// Takes nothing in until the store has recovered. A partition that has stopped for good stays so.
+    /// Rejects writes until the store recovers. Has no effect on a stopped partition.
     pub(super) fn wait_for_store(&mut self, why: String, is_state_known: bool) {
         if !matches!(self.trouble, Some(Trouble::Stopped(_))) {
             self.context
@@ -157,7 +161,8 @@ impl PartitionEngine {
         }
     }
 
-    /// Stops the partition for good, loudly; others go on (lesson 12).
+    /// Stops the partition until the node restarts, and logs an error. Other partitions are
+    /// unaffected (lesson 12).
     pub(super) fn stop(&mut self, why: String) {
         if !matches!(self.trouble, Some(Trouble::Stopped(_))) {
             tracing::error!(region = %self.context.identity.region, partition = %self.partition, %why, "partition stopped");
@@ -180,33 +185,36 @@ impl PartitionEngine {
         self.in_flight.is_none() && matches!(self.trouble, Some(Trouble::Store { .. }))
     }
 
-    /// Nothing that this node has begun is without outcome.
+    /// Returns whether no write or proposal is in flight.
     pub(super) fn is_idle(&self) -> bool {
         self.in_flight.is_none() && !self.replication.is_open()
     }
 
-    /// Puts what the partition has into the table.
+    /// Publishes the partition's state to the partition table.
     pub(super) fn show_state(&self) {
         let (root, held) = (self.digest.root(), self.inbox.len());
-        // What others have proposed comes in between: the commit that this leader has proposed keeps its stamps, which nobody knows yet.
+        // Other nodes' entries can be applied while this leader's proposal is outstanding. That
+        // proposal keeps its timestamps, which are not published yet.
         let is_open = self.replication.is_open();
-        // Nor does anybody know those of a commit that was agreed on, and that a full disk has kept out of the rows.
+        // Timestamps are also unknown for a committed entry that is not applied yet, for example
+        // because the disk is full.
         let is_behind = self.replication.is_behind(false);
         self.context.partitions.update(self.partition, |view| {
-            // What is proposed is in the digest already, and in no row yet.
+            // The digest already includes the outstanding proposal, but the rows do not.
             let root = if is_open { view.digest_root } else { root };
             view.update(&self.state, root);
             view.has_unknown_stamps = is_behind;
             view.held_commits = held;
             view.missing = still_missing(view.missing.take(), &self.state);
         });
-        // What is promised to other regions begins at the last own stamp that is durable.
+        // The closed timestamp sent to other regions starts from the latest durable local
+        // timestamp.
         if let Some(stamp) = self.state.stamps.get(&self.context.identity.region) {
             self.context.partitions.note_own_stamp(*stamp);
         }
     }
 
-    /// Somebody waits until what was admitted before has an outcome.
+    /// Signals `done` once all previously admitted writes have completed.
     pub(super) fn drain(&mut self, done: oneshot::Sender<Drained>) {
         self.drained.push((self.begun + self.pending.len() as u64, done));
         self.tell_drained();
@@ -216,18 +224,20 @@ impl PartitionEngine {
         if self.drained.is_empty() || !self.is_idle() {
             return;
         }
-        // Why nobody can tell whether all that was begun is in the rows, though nothing is on its way there.
+        // Even with no write in flight, a blocked partition may not have applied every earlier
+        // write.
         let trouble = match &self.trouble {
             Some(Trouble::Store { why, .. }) => Err(why.clone()),
             Some(Trouble::Installing) => {
                 Err("the partition is installing a snapshot or resync data".to_owned())
             }
             Some(Trouble::Stopped(why)) if self.replication.is_shared() => Err(why.clone()),
-            // What was agreed on and is not in the rows yet was begun here, maybe, and seen elsewhere.
+            // A committed but unapplied entry may have originated here and may already be visible
+            // on other nodes.
             None if self.replication.is_behind(false) => return,
             Some(Trouble::Stopped(_)) | None => Ok(()),
         };
-        // What came after somebody began to wait is not waited for: under load there is always more.
+        // Ignore writes queued after the drain request, because the queue never empties under load.
         let begun = self.begun;
         for (_, done) in self.drained.extract_if(.., |(wanted, _)| *wanted <= begun) {
             let _ = done.send(trouble.clone());

@@ -1,4 +1,4 @@
-//! What becomes of an entry that cannot be built or written, and what those hear who wait for it.
+//! Handles entries that cannot be built or written, and notifies their waiters.
 
 use crate::context::errors::RegionError;
 use crate::model::workspace::ApplyError;
@@ -16,7 +16,7 @@ impl PartitionEngine {
             error,
             StoreError::DiskFull { .. } | StoreError::Overloaded { .. } | StoreError::Recovering { .. }
         );
-        // What was agreed on others may have written.
+        // Other nodes may have applied a committed entry.
         let nothing_written = is_refused && entry.agreed.is_empty();
         let refusal = RegionError::Unavailable {
             reason: error.to_string(),
@@ -30,13 +30,14 @@ impl PartitionEngine {
             self.wait_for_store(error.to_string(), is_refused);
         }
         for agreed in entry.agreed.into_iter().rev() {
-            // It is applied again when the store works.
+            // Apply the entry again after the store recovers.
             self.member().agreed.push_front(agreed);
         }
     }
 
-    /// Rows could not be read, or a commit does not fit them: nothing was written. What the store may recover from is
-    /// waited for (a file that could not be opened, say); the rest stops the partition.
+    /// Rejects an entry that could not be built because rows were unreadable or a commit did not
+    /// match them. Nothing has been written. Waits for the store after a transient error, such as a
+    /// failure to open a file, and otherwise stops the partition.
     pub(super) fn refuse_entry(&mut self, waiting: Waiting, error: &EntryError) -> Command {
         let text = error_chain(error);
         let may_recover = matches!(
@@ -69,7 +70,8 @@ impl PartitionEngine {
         Command::GoOn
     }
 
-    /// Tells all who wait for an entry that it was not made, or may not have been. Who has sent commits must send them again.
+    /// Sends `error` to all waiters of an entry that failed or has an unknown outcome. Source
+    /// regions must resend their commits.
     pub(super) fn refuse(&self, waiting: Waiting, error: &RegionError, reason: RewindReason, detail: &str) {
         for write in waiting.writes {
             let _ = write.reply.send(Err(error.clone()));
@@ -78,7 +80,7 @@ impl PartitionEngine {
         self.rewind(&waiting.sources, reason, detail);
     }
 
-    /// All that waits is told why it is not made.
+    /// Rejects all queued writes and replicated maintenance with `error`.
     pub(super) fn refuse_all(&mut self, error: &RegionError) -> Command {
         self.maintenance.refuse(error);
         self.begun += self.pending.len() as u64;
@@ -89,7 +91,7 @@ impl PartitionEngine {
         Command::Wait
     }
 
-    /// What a write is refused with where this node does not lead.
+    /// Returns the error for a write that reaches a node other than the leader.
     pub(super) fn not_leader(&self) -> RegionError {
         let leader = self.context.groups.leader(self.partition);
         RegionError::NotLeader {

@@ -1,4 +1,5 @@
-//! What a partition does with commits of other replicas before they are in an entry: checks, holding, refusals, and what is missing.
+//! Handles remote commits before they become part of an entry: validation, buffering, rejection and
+//! gap detection.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -19,17 +20,18 @@ use crate::partition::recovery::Trouble;
 use crate::wire::messages::RewindReason;
 
 impl PartitionEngine {
-    /// Whether this node decides what becomes of the partition.
+    /// Returns whether the partition needs no resync and this node is its serving leader.
     pub(super) fn is_in_charge(&self) -> bool {
         self.is_filled && self.replication.is_in_charge(self.is_whole)
     }
 
-    /// Takes commits in, in log order. The first one that cannot be taken ends it: those behind it would not fit.
+    /// Buffers remote commits in log order. Stops at the first rejected commit, because later
+    /// commits depend on it.
     pub(super) fn offer(&mut self, origin: &Origin, commits: Vec<EncodedCommit>, now: WallTime, tick: Tick) {
         if let Some(receipts) = &origin.receipts {
             self.lanes.insert(origin.region, Arc::clone(receipts));
         }
-        // Links look before they offer; leadership may be lost between.
+        // Links check leadership before offering commits, but it may have been lost since.
         if !self.is_in_charge() {
             let detail = format!("this node does not lead partition {}", self.partition);
             return self.put_off(origin, RewindReason::NotLeader, &detail);
@@ -56,7 +58,7 @@ impl PartitionEngine {
         self.show_held();
     }
 
-    /// Holds a commit until its turn. Before that it checks what a peer could have got wrong.
+    /// Validates a commit from a peer and buffers it until it can be applied.
     fn hold(
         &mut self,
         offered: EncodedCommit,
@@ -91,7 +93,8 @@ impl PartitionEngine {
         }
     }
 
-    /// Tells who sent a commit that it was not taken.
+    /// Notifies the sender that a commit was rejected. Only logs the rejection for a fetched
+    /// commit.
     fn put_off(&self, origin: &Origin, reason: RewindReason, detail: &str) {
         let (region, partition) = (self.context.identity.region, self.partition);
         match &origin.receipts {
@@ -102,7 +105,7 @@ impl PartitionEngine {
         }
     }
 
-    /// What was taken from the inbox is gone: those who have sent it must send it again.
+    /// Requests retransmission from `sources` after commits taken from the inbox were discarded.
     pub(super) fn rewind(&self, sources: &BTreeSet<RegionId>, reason: RewindReason, detail: &str) {
         for receipts in sources.iter().filter_map(|source| self.lanes.get(source)) {
             let vector = self.state.vector.clone();
@@ -110,7 +113,7 @@ impl PartitionEngine {
         }
     }
 
-    /// A peer has these changes. Returns what to fetch.
+    /// Returns the ranges to fetch from `holder`, given its version vector.
     pub(super) fn catch_up(&mut self, holder: RegionId, vector: &VersionVector) -> Vec<Missing> {
         let own = self.replica();
         let mut missing = Vec::new();
@@ -119,14 +122,15 @@ impl PartitionEngine {
         }
         for Dot { replica, seq } in vector.iter() {
             let applied = self.state.vector.get(&replica);
-            // `<=`: nothing is missing.
             if seq <= applied {
                 continue;
             }
             // The region's other incarnations are separate replicas, whose changes are fetched.
             if replica == own {
-                // The name may have been lost, and then this region makes changes under another one soon. And what was agreed on others
-                // of the region may have applied, and passed on, while it waits for this disk.
+                // An unconfirmed replica ID may be stale, in which case the region is about to
+                // switch to a new one. Also, other nodes in the region may have applied and shipped
+                // committed entries that this node has yet to write. Neither case indicates data
+                // loss.
                 if self.context.name.is_confirmed() && !self.replication.is_behind(self.in_flight.is_some()) {
                     self.hear_of_loss(holder, Dot { replica, seq });
                 }
@@ -142,9 +146,12 @@ impl PartitionEngine {
         missing
     }
 
-    /// A region says that it has changes of this one which are not here. Whoever has the certificate of one of its nodes can say so, and
-    /// after the start nobody knew of any (`model/replication/naming.rs`). Only when another region says so, too, has this node's disk lost
-    /// what was acknowledged.
+    /// Handles a report that `holder` has changes from the local replica that are missing here.
+    ///
+    /// A single report is not trusted: anyone with a node certificate of that region could forge
+    /// it, and no peer reported such changes at startup (`model/replication/naming.rs`). Only a
+    /// report from a second region shows that the local disk has lost acknowledged writes, and
+    /// stops the partition.
     fn hear_of_loss(&mut self, holder: RegionId, last: Dot) {
         let vector = &self.state.vector;
         self.said_lost.retain(|_, said| !vector.covers(said));
@@ -161,7 +168,7 @@ impl PartitionEngine {
                 .breaches
                 .note(Breach::UnmadeChanges, &holder, &detail);
         }
-        // `>`: one is not enough.
+        // Require reports from at least two regions.
         if self.said_lost.len() > 1 {
             let holders: Vec<String> = self.said_lost.keys().map(ToString::to_string).collect();
             self.stop(format!(
@@ -176,8 +183,8 @@ impl PartitionEngine {
         }
     }
 
-    /// What to ask other regions for. Nothing while an entry is in flight, which may bring it, or while nothing could be
-    /// taken in.
+    /// Returns the ranges to fetch from other regions. Empty while an in-flight entry might close
+    /// the gaps, or while the partition cannot accept commits.
     pub(super) fn missing(&self, now: Tick) -> Vec<Missing> {
         if !self.is_idle() || self.trouble.is_some() {
             return Vec::new();
@@ -186,24 +193,25 @@ impl PartitionEngine {
             .missing(&self.state.vector, now, limits::GAP_TIMEOUT_MS)
     }
 
-    /// The state, with what is on its way to the disk.
+    /// Returns the partition state including the in-flight entry.
     fn coming(&self) -> &PartitionState {
         self.in_flight
             .as_ref()
             .map_or(&self.state, |entry| &entry.built.state)
     }
 
-    /// How many changes were applied or are about to be, of all replicas: shows whether a fetch has brought anything.
+    /// Returns the number of applied and in-flight changes across all replicas. Used to detect
+    /// whether a fetch made progress.
     pub(super) fn changes_taken(&self) -> u64 {
         let seqs = self.coming().vector.iter().map(|dot| dot.seq);
         seqs.fold(0, u64::saturating_add)
     }
 
-    /// What no other region's log has, for `status`; until something is applied again. What has come by another way while
-    /// the fetch went on is not missing any more.
+    /// Publishes a range that no other region's log contains, for `status`, until part of it is
+    /// applied. Ignores a range that arrived by another route during the fetch.
     pub(super) fn show_missing(&self, missing: Option<Missing>) {
         let state = self.coming();
-        // What the group lacks is for its leader to say.
+        // Only the leader reports the group's missing changes.
         let leads = self.context.groups.leads(self.partition);
         let missing = missing.filter(|missing| {
             let dot = Dot {
@@ -213,7 +221,7 @@ impl PartitionEngine {
             leads && !state.vector.covers(&dot)
         });
         self.context.partitions.update(self.partition, |view| {
-            // A fetch of something else brings nothing of it.
+            // Fetching a different range does not close the previously reported gap.
             let before = view.missing.take().filter(|_| leads);
             view.missing = missing.or_else(|| still_missing(before, state));
         });
@@ -227,7 +235,7 @@ impl PartitionEngine {
     }
 }
 
-/// What was missing, unless some of it has come: then the rest is asked for again.
+/// Returns `missing` unless part of it has arrived, in which case the rest will be fetched again.
 pub(super) fn still_missing(missing: Option<Missing>, state: &PartitionState) -> Option<Missing> {
     missing.filter(|missing| {
         state.vector.get(&missing.replica) < missing.first_seq || mutation::is_on(Mutation::KeepMissing)

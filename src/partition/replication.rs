@@ -1,8 +1,10 @@
-//! How an entry becomes durable in its region: the only node writes it at once; several agree on it first, through the raft group of the
-//! partition (decision 0018). Nothing else in this folder knows which of both it is.
+//! Makes entries durable within a region. A single node writes them directly, while multiple nodes
+//! first commit them through the partition's Raft group (decision 0018). The rest of the partition
+//! code is independent of the mode.
 //!
-//! One proposal is open at a time. While it is, nothing else is built; entries that others have proposed are applied all the same, since
-//! they come after what the open one rests on only when it never takes effect.
+//! At most one proposal is pending at a time, and no other entry is built until it resolves.
+//! Entries proposed by other nodes are still applied: they can only follow the state that the
+//! pending proposal was built on if that proposal never takes effect.
 
 use std::collections::VecDeque;
 use std::ops::ControlFlow;
@@ -23,74 +25,76 @@ use crate::raft::{Agreed, Group, NotApplied};
 use crate::wire::group::{Proposal, decode_entry, encode_entry};
 use crate::wire::raft::{StoredEntry, StoredPayload};
 
-/// This node leads the partition's group.
+/// This node's leadership of the partition's Raft group.
 #[derive(Debug, Clone)]
 pub struct Leadership {
     pub epoch: Epoch,
-    /// Stamps must be greater: earlier leaders may have promised so much.
+    /// Exclusive lower bound for new timestamps. Previous leaders may have closed timestamps up to
+    /// this value.
     pub floor: Hlc,
     pub group: Group,
 }
 
-/// What becomes of entries that were agreed on.
+/// Channel that reports the result of applying committed entries.
 pub type WhenApplied = oneshot::Sender<Result<(), NotApplied>>;
 
-/// How the region of a partition comes to have an entry.
+/// Replication mode of a partition within its region.
 pub(super) enum Replication {
-    /// This node has it to itself.
+    /// This node has the only replica.
     Solo,
-    /// It is one of several.
+    /// This node is a member of a Raft group.
     Raft(Box<RaftMember>),
 }
 
-/// Whether an entry may be built.
+/// Whether a new entry can be built.
 pub(super) enum Readiness {
     Ready,
-    /// Something comes first; so it is while this node is about to lead.
+    /// Earlier work must finish first, or this node is still taking over as leader.
     Busy,
-    /// Another node builds them.
+    /// This node is not the leader.
     NotLeader,
 }
 
-/// A node in the raft group of a partition.
+/// This node's state as a member of a partition's Raft group.
 pub(super) struct RaftMember {
     own: MemberId,
-    /// Of this process: others number their proposals, too.
+    /// Distinguishes this process's proposal numbers from those of other processes.
     boot_id: u64,
     leadership: Option<Leadership>,
-    /// The number of the entry with which this leadership begins.
+    /// Proposal number of the barrier entry that starts the current leadership.
     pub(super) barrier: Option<u64>,
-    /// That entry was applied: everything before it was, too.
+    /// Whether the barrier entry, and therefore every earlier entry, has been applied.
     is_serving: bool,
-    /// The number of the last proposal.
+    /// Number of the most recent proposal.
     proposals: u64,
     pub(super) open: OpenProposal<InFlight>,
-    /// What was agreed on and is not in the rows yet, and who waits for that.
+    /// Committed entries that have not been applied yet.
     pub(super) agreed: VecDeque<Agreed>,
     when_applied: Option<WhenApplied>,
-    /// The last entry that is in the rows.
+    /// Index of the last applied entry.
     pub(super) applied: Option<RaftIndex>,
-    /// A snapshot that waits until nothing else is on its way to the disk.
+    /// Snapshot to install once no write is in flight.
     pub(super) snapshot: Option<(Arrived, WhenApplied)>,
-    /// Who waits for the one that is being put into its place.
+    /// Completion channel for the snapshot being installed.
     installing: Option<WhenApplied>,
-    /// The copy is being given up: nothing is written any more.
+    /// Set when the replica is being removed. Prevents further writes.
     pub(super) has_left: bool,
-    /// Who waits until nothing is on its way to the disk any more.
+    /// Notified during replica removal once no write is in flight.
     pub(super) left: Option<oneshot::Sender<()>>,
 }
 
-/// What an entry that was agreed on is to this node.
+/// The effect of a committed entry on this node.
 pub(super) struct Committed {
-    /// It is in the rows already: a write of unknown outcome may have turned out to be there.
+    /// Whether the entry is already applied, which happens when a write with an unknown outcome
+    /// succeeded.
     pub(super) is_applied: bool,
-    /// This node's leadership begins with it.
+    /// Whether the entry starts this node's leadership.
     pub(super) is_barrier: bool,
-    /// What this node has built and proposed, if it is that.
+    /// The locally built entry, if this node proposed it.
     pub(super) own: Option<InFlight>,
-    /// What this node has proposed is not in the log, and never will be.
+    /// A local proposal that is not in the log and never will be.
     pub(super) lost: Option<InFlight>,
-    /// What others repeat; nothing where it takes no effect.
+    /// The encoded entry for followers to replay. `None` if it has no effect.
     pub(super) entry: Option<Bytes>,
 }
 
@@ -107,7 +111,8 @@ impl Replication {
             leadership: None,
             barrier: None,
             is_serving: false,
-            // From somewhere on: an actor before this one may have some in the log.
+            // Start at a random number, because the log may contain proposals from a previous actor
+            // in this process.
             proposals: context.entropy.next_u64() / 2,
             open: OpenProposal::default(),
             agreed: VecDeque::new(),
@@ -120,7 +125,7 @@ impl Replication {
         }))
     }
 
-    /// This node's part in the group; none where there is no group.
+    /// Returns the Raft member state, or `None` in single-node mode.
     pub(super) fn member(&mut self) -> Option<&mut RaftMember> {
         match self {
             Self::Solo => None,
@@ -137,7 +142,8 @@ impl Replication {
         }
     }
 
-    /// Whether this node decides what becomes of the partition; the only one does when all of it is there.
+    /// Returns whether this node is the serving leader. In single-node mode, that only requires a
+    /// complete partition.
     pub(super) fn is_in_charge(&self, is_whole: bool) -> bool {
         match self {
             Self::Solo => is_whole,
@@ -153,22 +159,24 @@ impl Replication {
         }
     }
 
-    /// Whether something that this node has proposed has no outcome yet.
+    /// Returns whether a local proposal is awaiting its outcome.
     pub(super) fn is_open(&self) -> bool {
         matches!(self, Self::Raft(member) if member.open.is_open())
     }
 
-    /// Whether entries or a snapshot wait to be put into the rows.
+    /// Returns whether committed entries or a snapshot are waiting to be applied.
     pub(super) fn has_work(&self) -> bool {
         matches!(self, Self::Raft(member) if !member.agreed.is_empty() || member.snapshot.is_some())
     }
 
-    /// Whether something was agreed on, or may have been, that is not in the rows; `is_writing` says that some of it is on its way.
+    /// Returns whether there may be committed entries that are not applied yet. `is_writing`
+    /// indicates that a write is in flight.
     pub(super) fn is_behind(&self, is_writing: bool) -> bool {
         matches!(self, Self::Raft(member) if is_writing || member.is_behind())
     }
 
-    /// Whether other nodes may have agreed on what never came here. Where there are none, the rows are all there is.
+    /// Returns whether other nodes may have committed entries that this node never received. In
+    /// single-node mode, the local rows are authoritative.
     pub(super) fn is_shared(&self) -> bool {
         matches!(self, Self::Raft(_))
     }
@@ -177,8 +185,11 @@ impl Replication {
         matches!(self, Self::Raft(member) if member.has_left)
     }
 
-    /// Has the region agree on an entry: it goes on when it may be written, and breaks with what must be proposed first. Also what changes
-    /// nothing is proposed: whoever was deposed without knowing must not answer from what it has.
+    /// Replicates an entry within the region. Returns `Continue` if the entry can be written now,
+    /// or `Break` with the proposal to submit first.
+    ///
+    /// Entries that change nothing are also proposed, so that a deposed leader cannot respond from
+    /// stale state.
     pub(super) fn replicate(&mut self, entry: InFlight) -> ControlFlow<Command, InFlight> {
         match self {
             Self::Solo => ControlFlow::Continue(entry),
@@ -192,9 +203,12 @@ impl Replication {
         }
     }
 
-    /// How an entry is written. What a group has agreed on is on the disks of a majority, in its log, and is applied again after a crash:
-    /// the rows need not wait for the disk. Cuts of that log come behind them in the same write-ahead log, so that they are not there
-    /// without them. What is only kept aside is asked for anew after a crash.
+    /// Returns the durability required to write `entry`.
+    ///
+    /// Committed Raft entries are durable in the logs of a majority and are replayed after a crash,
+    /// so their rows need no sync. Raft log truncations follow the rows in the same write-ahead log
+    /// and cannot survive a crash without them. Staged rows need no sync either, because they are
+    /// fetched again after a crash.
     pub(super) fn durability(&self, entry: &Entry) -> Durability {
         match self {
             Self::Solo if !matches!(entry.rows, Some(RowsStep::Stage { .. })) => Durability::Synced,
@@ -202,7 +216,8 @@ impl Replication {
         }
     }
 
-    /// State and digest were read from the store, where nothing is that has not been agreed on, and entries up to this one are.
+    /// Records that the state and digest were reloaded from the store, which contains exactly the
+    /// committed entries up to `applied`.
     pub(super) fn note_read(&mut self, applied: Option<RaftIndex>) {
         if let Some(member) = self.member() {
             member.applied = applied;
@@ -210,7 +225,7 @@ impl Replication {
         self.note_digest_read();
     }
 
-    /// The digest was: what is proposed is not in it any more.
+    /// Records that the digest was reloaded and no longer includes the pending proposal.
     pub(super) fn note_digest_read(&mut self) {
         if let Some(member) = self.member()
             && let Some(open) = member.open.open()
@@ -237,7 +252,8 @@ impl RaftMember {
         (epoch, Command::Propose(proposal, group))
     }
 
-    /// This node leads from now on, or does not any more. Gives the entry with which a leadership begins.
+    /// Handles gaining or losing leadership. For a new leader, returns the command that proposes
+    /// the barrier entry.
     pub(super) fn lead(&mut self, leadership: Option<Leadership>) -> Command {
         (self.is_serving, self.barrier) = (false, None);
         self.leadership = leadership;
@@ -249,7 +265,8 @@ impl RaftMember {
         command
     }
 
-    /// Takes writes and answers reads from here on. In which epoch, if this node still leads.
+    /// Starts serving reads and writes. Returns the epoch, or `None` if this node is no longer the
+    /// leader.
     pub(super) fn serve(&mut self) -> Option<Epoch> {
         self.is_serving = self.leadership.is_some();
         self.leadership.as_ref().map(|leadership| leadership.epoch)
@@ -260,7 +277,7 @@ impl RaftMember {
         self.when_applied = Some(done);
     }
 
-    /// The next of them; when there is none, the group is told so.
+    /// Pops the next committed entry. Notifies the Raft group if the queue is empty.
     pub(super) fn next(&mut self) -> Option<Agreed> {
         let next = self.agreed.pop_front();
         if next.is_none()
@@ -271,8 +288,10 @@ impl RaftMember {
         next
     }
 
-    /// Takes the next of them, if it is wanted and may be applied together with the one before: it is the entry of another node, and tells
-    /// nothing about a proposal or a leadership of this one. Any other is left for [`Self::committed`], also one that cannot be read.
+    /// Pops the next committed entry if it passes `is_wanted` and can be batched with the previous
+    /// entry. That requires an entry from another node that affects neither a local proposal nor
+    /// local leadership. All other entries, including undecodable ones, are left for
+    /// [`Self::committed`].
     pub(super) fn take_following(
         &mut self,
         before: RaftIndex,
@@ -287,7 +306,7 @@ impl RaftMember {
         Some((self.agreed.pop_front()?, entry))
     }
 
-    /// What was agreed on cannot be applied: the group ends.
+    /// Reports that committed entries cannot be applied, which stops the Raft group.
     pub(super) fn fail(&mut self, why: &str) {
         self.agreed.clear();
         if let Some(done) = self.when_applied.take() {
@@ -295,11 +314,11 @@ impl RaftMember {
         }
     }
 
-    /// Takes the snapshot that is to be put into its place now, if there is one.
+    /// Takes the pending snapshot, if it still needs to be installed.
     pub(super) fn take_snapshot(&mut self) -> Option<Arrived> {
         let (snapshot, done) = self.snapshot.take()?;
-        // `<=`: entries that have come meanwhile, from another leader maybe, have brought as much. What openraft has heard to be
-        // applied must not go.
+        // Entries received in the meantime, possibly from another leader, already cover the
+        // snapshot. Entries reported to openraft as applied must not be rolled back.
         if snapshot.upto <= self.applied {
             let _ = done.send(Ok(()));
             return None;
@@ -308,14 +327,17 @@ impl RaftMember {
         Some(snapshot)
     }
 
-    /// The snapshot is in its place, or could not be put there.
+    /// Reports the result of installing a snapshot.
     pub(super) fn installed(&mut self, result: Result<(), String>) {
         if let Some(done) = self.installing.take() {
             let _ = done.send(result.map_err(NotApplied));
         }
     }
 
-    /// Looks at an entry that was agreed on. An error says why it cannot be applied.
+    /// Determines the effect of a committed entry on this node.
+    ///
+    /// # Errors
+    /// Fails if the entry cannot be decoded or does not directly follow the last applied entry.
     pub(super) fn committed(&mut self, entry: &StoredEntry) -> Result<Committed, String> {
         let index = entry.id.index;
         let logged_in = epoch_of(entry);
@@ -341,7 +363,8 @@ impl RaftMember {
         match resolved {
             Some((own, Resolution::Made)) => committed.own = Some(own),
             Some((lost, Resolution::NeverMade)) => committed.lost = Some(lost),
-            // Whatever this process has proposed before in this leadership is in the log before its beginning, or nowhere.
+            // An earlier proposal from this process either precedes the barrier in the log or is
+            // lost.
             None if committed.is_barrier => committed.lost = self.open.close(),
             None => {}
         }
@@ -355,7 +378,7 @@ fn epoch_of(entry: &StoredEntry) -> Option<Epoch> {
     Some(Epoch { term, leader })
 }
 
-/// The proposal that an entry carries, if it takes effect.
+/// Returns the proposal in `entry`, if it takes effect.
 fn proposal_of(entry: &StoredEntry, logged_in: Option<Epoch>) -> Result<Option<Proposal>, String> {
     let StoredPayload::Proposal(bytes) = &entry.payload else {
         return Ok(None);

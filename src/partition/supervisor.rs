@@ -1,8 +1,10 @@
-//! The root of a node's actors. A partition that fails is started again from what is stored, while the others go on; one
-//! that fails time and again is stopped, loudly. Other actors that fail are shown and logged.
+//! Root supervisor of a node's actors. Restarts a failed partition from its stored state without
+//! affecting other partitions. A partition that fails repeatedly is stopped and reported. Failures
+//! of other actors are recorded and logged.
 //!
-//! What a failed partition has handed to the committer may still be written. It is loaded again only when that has
-//! ended, one way or the other: else it would give the same seqs out twice (invariant 1).
+//! Writes that a failed partition submitted to the committer may still be in flight. The partition
+//! is reloaded only after they succeed or fail, since it could otherwise reuse sequence numbers
+//! (invariant 1).
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -24,12 +26,12 @@ use crate::ports::store::{Durability, StoreError, WriteSet};
 #[derive(Debug)]
 pub struct Supervisor;
 
-/// What the root is told, besides news of its children.
+/// Messages to the root supervisor, other than supervision events.
 #[derive(Debug)]
 pub enum SupervisorMessage {
-    /// Look after these partitions.
+    /// Starts supervising these partitions.
     Adopt(Arc<[PartitionHandle]>),
-    /// What a failed partition had begun to write has ended: start it again.
+    /// Restarts a failed partition whose in-flight writes have finished.
     Restart(PartitionId),
 }
 
@@ -37,7 +39,7 @@ pub enum SupervisorMessage {
 pub struct Supervision {
     context: Arc<NodeContext>,
     partitions: Arc<[PartitionHandle]>,
-    /// Of partitions that have failed.
+    /// Restart budgets of the partitions that have failed.
     budgets: BTreeMap<PartitionId, RestartBudget>,
 }
 
@@ -114,7 +116,7 @@ impl Supervision {
         self.start_later(myself, partition, &error.to_string());
     }
 
-    /// Starts a partition again when nothing of it is on its way to the disk any more.
+    /// Schedules a partition restart for when its in-flight writes have finished.
     fn start_later(&self, myself: &ActorRef<SupervisorMessage>, partition: PartitionId, error: &str) {
         self.context.partitions.update(partition, |view| {
             view.write_trouble = Some(format!("the partition failed and is restarting: {error}"));
@@ -133,7 +135,7 @@ impl Supervision {
                     }
                 }
             }
-            // An error means that the node stops.
+            // Sending fails only during shutdown.
             let _ = me.cast(SupervisorMessage::Restart(partition));
         });
     }
@@ -145,7 +147,7 @@ impl Supervision {
             Ok(()) => {
                 self.context.groups.note_failure(partition, true);
                 self.context.failures.note_restart();
-                // A write whose outcome was unknown may have turned out to be there.
+                // A write with an unknown outcome may have succeeded.
                 self.context.partitions.announce(partition);
                 tracing::info!(%region, %partition, "partition restarted");
             }
@@ -153,7 +155,7 @@ impl Supervision {
         }
     }
 
-    /// The store may recover: this is tried for as long as the node runs.
+    /// Schedules another restart. Retries are unlimited because the store may recover.
     fn try_again(&self, myself: &ActorRef<SupervisorMessage>, partition: PartitionId, error: &str) {
         let region = self.context.identity.region;
         tracing::error!(%region, %partition, %error, "failed to load the partition; retrying");
@@ -161,24 +163,29 @@ impl Supervision {
     }
 }
 
-/// Waits until all that was handed to the committer before has been written, or never will be; an error while that cannot be known.
+/// Waits until every write previously submitted to the committer has either succeeded or definitely
+/// failed.
+///
+/// # Errors
+/// Fails if the outcome of those writes cannot be determined yet.
 pub(crate) async fn flush(context: &NodeContext) -> Result<(), StoreError> {
     let (done, ended) = oneshot::channel();
     let told = Box::new(move |result| {
         let _ = done.send(result);
     });
-    // An empty set, behind all that was submitted before. Whatever else becomes of it: when it was not queued, it was not
-    // behind anything.
+    // An empty write set acts as a barrier behind earlier submissions. Its result is irrelevant,
+    // unless it was never queued.
     context
         .committer
         .submit(WriteSet::new(), Durability::Synced, told);
     if let Ok(Err(error @ StoreError::Overloaded { .. })) = ended.await {
         return Err(error);
     }
-    // What has landed in a write that was reported as failed shows only once the store was reopened.
+    // A write reported as failed may have reached the disk, which only becomes visible after
+    // reopening the store.
     let store = Arc::clone(&context.store);
     match context.blocking.run(move || store.recover()).await {
         Ok(recovered) => recovered.map(drop),
-        Err(_) => Err(StoreError::Closed), // The runtime stops.
+        Err(_) => Err(StoreError::Closed), // The runtime is shutting down.
     }
 }

@@ -1,6 +1,7 @@
-//! Answering the short requests of one stream.
+//! Serves the short requests multiplexed on one stream.
 //!
-//! A request keeps its places until its answer was sent, so a node that does not read its answers is not read either.
+//! A request holds its permits until its response is sent. This applies backpressure to a peer that
+//! does not read its responses.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -21,19 +22,19 @@ use crate::peers::streams::{exist, unexpected};
 use crate::ports::link::{FrameReceiver, FrameSender, Stream};
 use crate::wire::messages::{CallAnswer, CallId, CallRequest, ENVELOPE_BYTES_MAX, Message};
 
-/// Who asks on a stream, and who answers.
+/// Dispatches one peer's requests to a service.
 #[derive(Clone)]
 pub(super) struct Answering {
     pub(super) service: Arc<dyn PeerService>,
     pub(super) from: NodeId,
-    /// The partitions of the cluster.
+    /// Number of partitions in the cluster.
     pub(super) partitions: PartitionCount,
-    /// Places for all requests of the connection.
+    /// Permits shared by all requests on the connection.
     pub(super) free: Arc<Semaphore>,
 }
 
 impl Answering {
-    /// Answers what comes on a stream that has begun with these requests, until the other node ends it.
+    /// Serves `first` and all later requests on the stream, until the peer closes it.
     pub(super) async fn serve(self, first: Vec<CallRequest>, stream: Stream) -> Result<(), ConnectionError> {
         let Stream {
             mut sender,
@@ -47,14 +48,16 @@ impl Answering {
         }
     }
 
-    /// Waits while too many are under way: then what the other node sends waits there.
+    /// Reads and dispatches requests. Stops reading while too many are in flight, which applies
+    /// backpressure to the peer.
     async fn take_requests(
         &self,
         first: Vec<CallRequest>,
         receiver: &mut dyn FrameReceiver,
         answers: &Arc<Answers>,
     ) -> Result<(), ConnectionError> {
-        // Ends with this set: nobody waits for the answers when the stream is gone.
+        // Dropping the set aborts the handlers, whose responses cannot be delivered once the stream
+        // closes.
         let mut answering = JoinSet::new();
         let mut requests = first;
         loop {
@@ -62,9 +65,10 @@ impl Answering {
             exist("a request", named, self.partitions)?;
             for request in requests {
                 let taken = Arc::clone(&self.free).acquire_many_owned(places(request.body.len()));
-                // It is never closed.
+                // The semaphore is never closed.
                 let Ok(taken) = taken.await else { return Ok(()) };
-                // Those that have ended leave the set; one that has panicked has said so by dropping what was due.
+                // Reap finished handlers. A handler that panicked has already reported the failure
+                // by dropping its `Due`.
                 while answering.try_join_next().is_some() {}
                 let due = Due {
                     answers: Arc::clone(answers),
@@ -88,13 +92,14 @@ impl Answering {
         let answer = self.service.answer(self.from, request.partition, request.body);
         match timeout(Duration::from_millis(timeout_ms), answer).await {
             Ok(result) => due.answer(result),
-            // The asker has given up, too.
+            // The caller has also timed out.
             Err(_) => due.places = None,
         }
     }
 }
 
-/// A request that is to be answered. Dropped without an answer, as when the service fails, it says so to the asker.
+/// Guard for a request that still needs a response. Sends an error to the caller if dropped without
+/// one, for example when the service panics.
 struct Due {
     answers: Arc<Answers>,
     id: CallId,
@@ -120,10 +125,10 @@ impl Drop for Due {
     }
 }
 
-/// What fits between the nodes: an answer that is too large fails its own request only.
+/// Replaces an oversized response with an error, so that it fails only its own request.
 fn bounded(result: Result<Bytes, AnswerError>) -> Result<Bytes, String> {
     let (body, max) = (result.map_err(AnswerError::words)?, limits::CALL_ANSWER_BYTES_MAX);
-    // `<=`: an answer of exactly the limit is good.
+    // The limit is inclusive.
     if body.len() <= max {
         return Ok(body);
     }
@@ -133,11 +138,11 @@ fn bounded(result: Result<Bytes, AnswerError>) -> Result<Bytes, String> {
     ))
 }
 
-/// Answers that are ready to be sent, in the order in which they became so.
+/// Responses waiting to be sent, in completion order.
 #[derive(Default)]
 struct Answers {
     ready: Mutex<VecDeque<(CallAnswer, OwnedSemaphorePermit)>>,
-    /// There is something to send.
+    /// Wakes the sender when a response is queued.
     wake: Notify,
 }
 
@@ -146,7 +151,7 @@ impl Answers {
         self.ready.lock()
     }
 
-    /// Sends what is ready, until the stream is gone.
+    /// Sends queued responses until the stream fails.
     async fn send(self: &Arc<Self>, sender: &mut dyn FrameSender) -> Result<(), ConnectionError> {
         loop {
             while let Some((frame, places)) = self.take_frame() {
@@ -154,14 +159,16 @@ impl Answers {
                 drop(places);
             }
             self.wake.notified().await;
-            // Each request that is being answered has a share in this: its answer may be ready at the same moment.
+            // Each in-flight request holds a reference to the queue. Yield so that responses about
+            // to complete can share the frame.
             if Arc::strong_count(self) > 1 {
                 gather().await;
             }
         }
     }
 
-    /// A frame of what is ready, as far as it has room, and the places to be given back when it was sent.
+    /// Encodes as many queued responses as fit in one frame. Also returns the permits to release
+    /// after sending it.
     fn take_frame(&self) -> Option<(Bytes, Vec<OwnedSemaphorePermit>)> {
         let (mut answers, mut places) = (Vec::new(), Vec::new());
         let mut bytes = 0;
@@ -169,7 +176,7 @@ impl Answers {
             let mut ready = self.lock();
             while let Some((next, _)) = ready.front() {
                 bytes += next.result.as_ref().map_or_else(String::len, Bytes::len) + ENVELOPE_BYTES_MAX;
-                // `>`: a frame may have exactly the limit. An answer alone is always smaller.
+                // The limit is inclusive, and a single response always fits.
                 if bytes > limits::CALL_FRAME_BYTES {
                     break;
                 }
@@ -201,7 +208,7 @@ mod tests {
         };
         let (mut near, mut far) = memory_stream();
         let mut sending = pin!(answers.send(near.sender.as_mut()));
-        // Polls the sender once; whether it has sent a frame.
+        // Polls the sender once and returns whether it sent a frame.
         let mut sends = || {
             assert!(sending.as_mut().now_or_never().is_none());
             far.receiver.receive().now_or_never().is_some()
@@ -212,7 +219,7 @@ mod tests {
         drop(first);
         assert!(!sends(), "the sender should yield for the second response");
         assert!(sends());
-        // Which answers that it has failed.
+        // Dropping the guard queues an error response.
         drop(second);
         assert!(sends());
     }

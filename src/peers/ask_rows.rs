@@ -1,4 +1,4 @@
-//! Gets rows of a partition from another node, and looks at them as they come.
+//! Fetches a partition's rows from another node and validates them as they arrive.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -27,12 +27,12 @@ use crate::storage::partition::{ComingRows, Place, SnapshotError};
 use crate::wire::messages::Message;
 use crate::wire::snapshot::SnapshotId;
 
-/// How long a digest may take, and rows may stand still.
+/// Timeout for a digest request, and stall timeout for a row transfer.
 const TIMEOUT: Duration = Duration::from_millis(limits::FILLING_TIMEOUT_MS);
-/// How often is looked for what a region has not told of yet.
+/// Interval between checks for changes that their origin region has not yet reported.
 const LOOK: Duration = Duration::from_millis(50);
 
-/// Why rows did not come.
+/// Error from fetching rows or a digest.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum AskRowsError {
     #[error(transparent)]
@@ -49,8 +49,9 @@ pub(crate) enum AskRowsError {
     Unmade(Dot),
 }
 
-/// Asks a node where its digest differs: which changes are in its rows, and the leaves, cut to
-/// 64 bits, where the sums are others than here. `has_differed`: rows have, when they were compared last.
+/// Compares digests with a peer. Returns the peer's version vector and its leaves, truncated to 64
+/// bits, under each sum that differs from `sums`. `has_differed` indicates that the previous
+/// comparison found differing rows.
 pub(crate) async fn ask_digest(
     connection: &Arc<dyn Connection>,
     partition: PartitionId,
@@ -72,12 +73,13 @@ pub(crate) async fn ask_digest(
     timeout(TIMEOUT, ask).await.unwrap_or(Err(AskRowsError::TimedOut))
 }
 
-/// Tells a node that its rows were no partition: it scrubs that now, and not within the hour. The next attempt shows whether it has heard.
+/// Notifies a peer that it sent invalid rows, so that it scrubs the partition immediately instead
+/// of within the hour. Delivery is best effort: the next fetch shows whether it worked.
 pub(crate) async fn report_damage(connection: &Arc<dyn Connection>, partition: PartitionId) {
     let _ = ask_digest(connection, partition, Vec::new(), true).await;
 }
 
-/// Another answer than rows.
+/// Converts a response that carries no rows into an error.
 fn no_rows(answer: Message) -> ConnectionError {
     match answer {
         Message::AnswerEnd(Err(why)) => AnswerError(format!("the peer cannot provide rows: {why}")).into(),
@@ -85,8 +87,8 @@ fn no_rows(answer: Message) -> ConnectionError {
     }
 }
 
-/// Asks a node for its rows in some leaves of the digest, and which changes are in them. Only those
-/// travel that differ from the `own` ones.
+/// Fetches a peer's version vector and its rows in the given digest leaves. Only rows that differ
+/// from the local rows are transferred.
 pub(crate) async fn ask_compared(
     context: &NodeContext,
     connection: &Arc<dyn Connection>,
@@ -106,9 +108,11 @@ pub(crate) async fn ask_compared(
     Ok(coming.into_compared())
 }
 
-/// Waits until all changes that are in the rows of another region were made, by the word of the regions that make them, as far as these are
-/// heard: that may come later than the rows. What a vector covers counts as known, and would not be taken from whoever makes it later
-/// (decision 0034).
+/// Waits until each reachable origin region confirms that it wrote the changes in `vector`. The
+/// confirmation may arrive after the rows.
+///
+/// Changes covered by a version vector count as applied, so accepting a false claim would discard
+/// the real changes when they arrive later (decision 0034).
 pub(crate) async fn wait_until_made(
     context: &NodeContext,
     source: PeerNode,
@@ -123,7 +127,6 @@ pub(crate) async fn wait_until_made(
     loop {
         let unmade = vector.iter().find(is_unmade);
         let Some(unmade) = unmade else { return Ok(()) };
-        // `>=`: so long is long enough.
         if context.clock.tick().millis_since(begun) >= limits::FILLING_TIMEOUT_MS {
             let error = AskRowsError::Unmade(unmade);
             context.breaches.note(Breach::UnmadeChanges, &source, &error);
@@ -133,15 +136,15 @@ pub(crate) async fn wait_until_made(
     }
 }
 
-/// Rows that are on their way.
+/// An in-progress transfer of rows from a peer.
 pub(crate) struct AskedRows {
     stream: Stream,
-    /// None after an error.
+    /// `None` after an error.
     coming: Option<Box<ComingRows>>,
 }
 
 impl AskedRows {
-    /// Asks a node that leads the partition in its region for all its rows.
+    /// Requests all rows of a partition from its leader in another region.
     pub(crate) async fn ask(
         context: &NodeContext,
         connection: &Arc<dyn Connection>,
@@ -168,7 +171,7 @@ impl AskedRows {
             count: context.identity.partitions,
         };
         let period = match compared {
-            // Few rows are found by reading all of the partition.
+            // The peer scans the whole partition even if only a few rows match.
             Some(_) => Duration::from_millis(limits::REPAIR_TIMEOUT_MS),
             None => TIMEOUT,
         };
@@ -178,7 +181,8 @@ impl AskedRows {
         })
     }
 
-    /// The next chunk; none behind the last one: then all of them are rows as of one moment.
+    /// Returns the next chunk, or `None` after the last. Together, the chunks form a consistent
+    /// snapshot.
     pub(crate) async fn next(&mut self, context: &NodeContext) -> Result<Option<Bytes>, AskRowsError> {
         let Some(mut coming) = self.coming.take_if(|coming| !coming.is_whole()) else {
             return Ok(None);
@@ -188,7 +192,7 @@ impl AskedRows {
             other => return Err(no_rows(other).into()),
         };
         let looked_at = chunk.clone();
-        // A chunk has thousands of rows to look at.
+        // A chunk contains thousands of rows, so validate it on the blocking pool.
         let look = move || {
             let taken = coming.take(&looked_at);
             (coming, taken)
@@ -200,13 +204,13 @@ impl AskedRows {
         Ok(Some(chunk))
     }
 
-    /// Which changes are in the rows; none before the last chunk.
+    /// Returns the version vector of the rows. Empty until the last chunk has arrived.
     pub(crate) fn vector(&self) -> VersionVector {
         let coming = self.coming.as_ref();
         coming.map_or_else(VersionVector::new, |coming| coming.vector().clone())
     }
 
-    /// How many keys have come; 0 before the last chunk.
+    /// Returns the number of keys received. Zero until the last chunk has arrived.
     pub(crate) fn records(&self) -> u64 {
         self.coming.as_ref().map_or(0, |coming| coming.records())
     }

@@ -1,9 +1,13 @@
-//! The connection to one node, for those who ask it something; while there is none, they are refused at once.
+//! Client side of the connection to one node. Calls fail immediately while the node is
+//! disconnected.
 //!
-//! Small requests share a stream, and large ones another: else a vote would wait behind megabytes of entries (head-of-line blocking).
-//! Whatever waits when its stream is free goes in one frame, up to a limit. While others wait for answers, so does what those ask who are
-//! about to run; a lone request goes at once. A request is in the table from the call until it is answered, dropped, timed out or without
-//! a connection, and nowhere else.
+//! Small and large requests use separate streams to avoid head-of-line blocking, such as a vote
+//! waiting behind megabytes of entries. Queued requests are batched into one frame, up to a size
+//! limit. While other calls are in flight, the sender first yields so that runnable tasks can join
+//! the batch. A lone request is sent immediately.
+//!
+//! A request is stored only in the call table, where it stays until it completes, is canceled,
+//! times out or loses its connection.
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
@@ -22,32 +26,33 @@ use crate::ports::link::{Connection, FrameReceiver, FrameSender, Stream};
 use crate::wire::codec::DecodeError;
 use crate::wire::messages::{CallAnswer, CallId, CallRequest, ENVELOPE_BYTES_MAX, Message};
 
-/// How many places a request of so many bytes takes.
+/// Returns the number of permits needed for a request body of this size.
 pub(super) fn places(body_bytes: usize) -> u32 {
     let places = 1 + body_bytes / limits::CALL_PLACE_BYTES;
-    // More than all are never to be had.
+    // Acquiring more than the semaphore's capacity would never succeed.
     u32::try_from(places.min(limits::CALL_PLACES_MAX)).expect("clamped to a small limit")
 }
 
-/// Lets those have their turn who can go on already: what they have to say goes into the same frame. Under load it halves the frames, and
-/// with them packets, wake-ups and acknowledgements. Not for what is alone: a thread that finds nothing else to do, and then goes on,
-/// wakes another one to help it.
+/// Yields so that runnable tasks can add their messages to the next frame. Under load, this halves
+/// the number of frames, and with it packets, wakeups and acknowledgments.
+///
+/// Do not use this for a lone message: a worker thread that goes idle and then resumes wakes
+/// another worker.
 pub(super) async fn gather() {
     tokio::task::yield_now().await;
 }
 
-/// What a call ends with.
 type Outcome = Result<Bytes, CallError>;
 
-/// The connection to a node of this region or of another one.
+/// Connection to a node in the local region or a remote region.
 pub(crate) struct PeerConnection {
-    /// For requests that take one place.
+    /// Queue for requests that need only one permit.
     small: CallQueue,
     large: CallQueue,
 }
 
 impl PeerConnection {
-    /// To a node that was not reached yet.
+    /// Creates a handle in the disconnected state.
     pub(super) fn new(node: NodeId) -> Self {
         let places = Arc::new(Semaphore::new(limits::CALL_PLACES_MAX));
         Self {
@@ -56,12 +61,15 @@ impl PeerConnection {
         }
     }
 
-    /// Asks something short about a partition, and waits for the answer as long as `timeout`, at most
-    /// [`CALL_TIMEOUT_MS_MAX`](limits::CALL_TIMEOUT_MS_MAX). Requests arrive and are answered in any order. A call that is dropped
-    /// leaves nothing behind here; what was sent may still be answered there.
+    /// Sends a short request for a partition and waits up to `timeout` for the response, capped at
+    /// [`CALL_TIMEOUT_MS_MAX`](limits::CALL_TIMEOUT_MS_MAX).
+    ///
+    /// Requests may be delivered and completed in any order. Dropping the future releases all local
+    /// state, but the peer may still execute the request.
     ///
     /// # Errors
-    /// [`CallError`]: at once when nothing can be sent, when the connection is lost, or when the time is over.
+    /// Returns [`CallError`] as soon as the request cannot be sent, the connection is lost or the
+    /// timeout expires.
     pub(crate) async fn call(&self, partition: PartitionId, body: Bytes, timeout: Duration) -> Outcome {
         let queue = if places(body.len()) == 1 {
             &self.small
@@ -71,20 +79,21 @@ impl PeerConnection {
         queue.call(partition, body, timeout).await
     }
 
-    /// The connection itself, for streams.
+    /// Returns the underlying connection, for opening streams.
     pub(super) fn connection(&self) -> Result<Arc<dyn Connection>, CallError> {
         self.small.connection()
     }
 
-    /// The connection is gone, or another attempt to make one has failed: calls end, and are refused from now on.
+    /// Fails pending calls and rejects new ones after a disconnect or a failed connection attempt.
     pub(super) fn down(&self, why: &str) {
         self.small.down(why);
         self.large.down(why);
     }
 
-    /// Takes calls on a new connection, sends them and takes their answers, until it fails.
+    /// Sends requests and receives responses on a new connection until it fails.
     pub(super) async fn run(&self, connection: &Arc<dyn Connection>) -> Result<Infallible, ConnectionError> {
-        // Before anybody can ask questions: they may take all streams that a connection has.
+        // Open both streams before publishing the connection, because queries could exhaust its
+        // stream limit.
         let (small, large) = (connection.open_stream().await?, connection.open_stream().await?);
         tokio::select! {
             biased;
@@ -93,7 +102,7 @@ impl PeerConnection {
         }
     }
 
-    /// Calls that were not answered yet, and places that are free.
+    /// Returns the number of pending calls and the number of available permits.
     #[cfg(test)]
     pub(super) fn load(&self) -> (usize, usize) {
         let calls = self.small.lock().calls.len() + self.large.lock().calls.len();
@@ -101,21 +110,21 @@ impl PeerConnection {
     }
 }
 
-/// A request that was not answered yet.
+/// A request awaiting its response.
 struct Call {
     answer: oneshot::Sender<Outcome>,
-    /// What is still to be sent; taken when it goes into a frame.
+    /// The request, until it is moved into a frame.
     unsent: Option<CallRequest>,
-    /// Given back when the call leaves the table.
+    /// Released when the call is removed from the table.
     _places: OwnedSemaphorePermit,
 }
 
 struct Inner {
-    /// Or why there is none.
+    /// The current connection, or the reason for being disconnected.
     connection: Result<Arc<dyn Connection>, Arc<str>>,
     calls: BTreeMap<CallId, Call>,
     next_id: CallId,
-    /// Calls from this one on were not sent yet; those before it were, or are gone.
+    /// ID of the first unsent call. Calls with lower IDs have been sent or removed.
     next_unsent: CallId,
 }
 
@@ -123,22 +132,23 @@ struct Inner {
 struct CallQueue {
     node: NodeId,
     inner: Mutex<Inner>,
-    /// Of all queues to the node, which counts them together.
+    /// Permits shared by all queues to the peer, which enforces a single limit across them.
     places: Arc<Semaphore>,
-    /// So many of them are left to other queues.
+    /// Number of permits reserved for other queues.
     places_spared: usize,
-    /// There is something to send.
+    /// Wakes the sender when a request is queued.
     wake: Notify,
 }
 
-/// Takes a call out of the table when nobody waits for it any more.
+/// Removes a call from the table when its caller stops waiting.
 struct Waiting<'a> {
     queue: &'a CallQueue,
     id: CallId,
 }
 
 impl Waiting<'_> {
-    /// Takes the call out; whether it may have been sent, none if it has ended before.
+    /// Removes the call. Returns whether it may have been sent, or `None` if it was already
+    /// removed.
     fn give_up(&self) -> Option<bool> {
         let call = self.queue.lock().calls.remove(&self.id)?;
         Some(call.unsent.is_none())
@@ -188,7 +198,8 @@ impl CallQueue {
             Ok(ended) => ended,
             Err(_) => match waiting.give_up() {
                 Some(is_sent) => return Err(CallError::late(self.node, timeout, is_sent)),
-                // It has ended at this very moment: whoever took it out of the table ends it next.
+                // Completion raced with the timeout. The task that removed the call is about to
+                // send its result.
                 None => answer.await,
             },
         };
@@ -213,7 +224,7 @@ impl CallQueue {
             return Err(self.not_connected(why));
         }
         let taken = Arc::clone(&self.places).try_acquire_many_owned(places(len));
-        // `>=`: all but those that are spared can be had.
+        // Leave the reserved permits available.
         let taken = taken
             .ok()
             .filter(|_| self.places.available_permits() >= self.places_spared);
@@ -238,9 +249,9 @@ impl CallQueue {
         Ok((id, receiver))
     }
 
-    // --- the task that keeps the connection
+    // --- Connection task
 
-    /// A connection is there: calls are taken from now on.
+    /// Starts accepting calls on `connection`.
     fn up(&self, connection: Arc<dyn Connection>) {
         self.lock().connection = Ok(connection);
     }
@@ -254,14 +265,14 @@ impl CallQueue {
         };
         for call in ended.into_values() {
             let reason = format!("the connection to node {} was lost: {why}", self.node);
-            // Whoever has asked may be gone.
+            // The caller may have stopped waiting.
             let _ = call
                 .answer
                 .send(Err(CallError::new(reason, call.unsent.is_none())));
         }
     }
 
-    /// Takes calls on a stream of a new connection, sends them and takes their answers, until it fails.
+    /// Sends requests and receives responses on one stream of a new connection until it fails.
     async fn run(
         &self,
         connection: &Arc<dyn Connection>,
@@ -291,11 +302,12 @@ impl CallQueue {
         }
     }
 
-    /// Whether something was sent that is not answered yet: then there is more to come.
+    /// Returns whether a sent request is awaiting its response, which suggests that more requests
+    /// will follow.
     fn is_busy(&self) -> bool {
         let inner = self.lock();
         let oldest = inner.calls.first_key_value();
-        // `<`: those from the mark on were not sent.
+        // Only IDs below `next_unsent` have been sent.
         oldest.is_some_and(|(id, _)| *id < inner.next_unsent)
     }
 
@@ -308,7 +320,8 @@ impl CallQueue {
         }
     }
 
-    /// A frame of what waits, oldest first, as far as it has room; at least one request, whatever its size.
+    /// Encodes as many unsent requests as fit in one frame, oldest first. The first request is
+    /// included regardless of its size.
     fn take_frame(&self) -> Option<Bytes> {
         let mut requests = Vec::new();
         let mut bytes = 0;
@@ -320,7 +333,7 @@ impl CallQueue {
             for call in calls.range_mut(*next_unsent..).map(|(_, call)| call) {
                 let waiting = call.unsent.as_ref().map_or(0, |unsent| unsent.body.len());
                 bytes += waiting + ENVELOPE_BYTES_MAX;
-                // `>`: a frame may have exactly the limit.
+                // The limit is inclusive.
                 if bytes > limits::CALL_FRAME_BYTES && !requests.is_empty() {
                     break;
                 }
@@ -332,12 +345,12 @@ impl CallQueue {
         Some(Message::Requests(requests).encode())
     }
 
-    /// Answers have come. Those to calls that nobody waits for any more go nowhere.
+    /// Delivers responses to their callers, discarding those for canceled calls.
     fn answered(&self, answers: Vec<CallAnswer>) -> Result<(), DecodeError> {
         for CallAnswer { id, result } in answers {
             let call = {
                 let mut inner = self.lock();
-                // `>=`: what was not sent cannot have been answered.
+                // A response to an unsent request is a protocol violation.
                 if id >= inner.next_unsent {
                     let detail = format!("request {} was not sent", id.0);
                     return Err(DecodeError::new("a response", detail));
@@ -347,7 +360,7 @@ impl CallQueue {
             if let Some(call) = call {
                 let failed =
                     |why| CallError::new(format!("request to node {} failed: {why}", self.node), true);
-                // Whoever has asked may be gone.
+                // The caller may have stopped waiting.
                 let _ = call.answer.send(result.map_err(failed));
             }
         }
@@ -355,10 +368,10 @@ impl CallQueue {
     }
 }
 
-/// Refuses what does not fit into a frame.
+/// Rejects a request body that does not fit in a frame.
 pub(super) fn check_length(len: usize) -> Result<(), CallError> {
     let max = limits::CALL_BODY_BYTES_MAX;
-    // `<=`: a body of exactly the limit fits.
+    // The limit is inclusive.
     if len <= max {
         return Ok(());
     }

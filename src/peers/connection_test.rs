@@ -1,4 +1,4 @@
-//! What goes into a frame, how calls end, and that none leaves anything behind.
+//! Tests for request batching, call completion and cleanup in the call queue.
 
 use std::pin::pin;
 
@@ -25,7 +25,7 @@ fn connected() -> Arc<CallQueue> {
 
 type Asking = tokio::task::JoinHandle<Outcome>;
 
-/// A call in a task of its own, which is in the table when this returns.
+/// Spawns a call and waits until it is registered in the queue.
 async fn ask(queue: &Arc<CallQueue>, partition: u16, body: impl Into<Bytes>, timeout: Duration) -> Asking {
     let (asking, body, before) = (Arc::clone(queue), body.into(), queue.lock().next_id);
     let task = tokio::spawn(async move { asking.call(PartitionId(partition), body, timeout).await });
@@ -87,7 +87,7 @@ async fn whatever_waits_goes_in_one_frame_and_each_call_gets_its_own_answer() {
         assert_eq!(request.timeout_ms, 60_000);
     }
     assert_eq!((requests.len(), frame(&queue)), (5, None));
-    // In another order, and one of them as a failure.
+    // The responses arrive out of order, and one is an error.
     queue
         .answered(vec![answer(4, Ok("four")), answer(0, Ok("zero"))])
         .unwrap();
@@ -119,7 +119,7 @@ async fn a_lone_request_goes_at_once_and_others_wait_for_those_that_are_about_to
     let queue = connected();
     let (mut near, mut far) = memory_stream();
     let mut sending = pin!(queue.send(near.sender.as_mut()));
-    // Polls the sender once; whether it has sent a frame.
+    // Polls the sender once and returns whether it sent a frame.
     let mut sends = || {
         assert!(sending.as_mut().now_or_never().is_none());
         far.receiver.receive().now_or_never().is_some()
@@ -161,7 +161,7 @@ async fn a_call_that_is_dropped_is_not_sent_and_leaves_nothing_behind() {
         assert!(within(asking).await.unwrap_err().is_cancelled());
     }
     assert!(is_empty(&queue));
-    // Answers that come too late go nowhere.
+    // Late responses are discarded.
     queue.answered(vec![answer(0, Ok("late"))]).unwrap();
 }
 
@@ -200,7 +200,7 @@ async fn a_lost_connection_ends_all_calls_and_refuses_further_ones() {
     let refused = refused.expect("the call should fail immediately").unwrap_err();
     assert_eq!(refused.to_string(), "node n2 is not connected: the cable is cut");
     assert!(!refused.may_have_run);
-    // The next connection begins with what is asked from then on.
+    // The new connection carries only requests made after the reconnect.
     up(&queue);
     let asking = ask(&queue, 0, "c", TIMEOUT).await;
     assert_eq!(ids(frame(&queue)), [2]);
@@ -218,7 +218,7 @@ async fn what_is_too_much_is_refused_at_once() {
         "{error}"
     );
     assert!(is_empty(&queue));
-    // The largest take 512 of 4096 places.
+    // A request of the maximum size takes 512 of the 4096 permits.
     let mut asking = Vec::new();
     for _ in 0..8 {
         asking.push(ask(&queue, 0, vec![7; limits::CALL_BODY_BYTES_MAX], TIMEOUT).await);
@@ -243,7 +243,7 @@ async fn a_small_request_gets_through_however_many_large_ones_wait() {
     let call = |bytes| Box::pin(peers.call(node, PartitionId(0), vec![7; bytes].into(), TIMEOUT));
     let mut waiting = Vec::new();
     for bytes in [limits::CALL_BODY_BYTES_MAX, limits::CALL_PLACE_BYTES] {
-        // Until they are refused.
+        // Queue large requests until one is rejected.
         let mut large = call(bytes);
         while (&mut large).now_or_never().is_none() {
             waiting.push(std::mem::replace(&mut large, call(bytes)));
@@ -282,7 +282,7 @@ async fn an_answer_to_what_was_never_sent_is_refused() {
 #[tokio::test]
 async fn an_answer_that_meets_the_timeout_is_not_lost_with_its_call() {
     let queue = connected();
-    // No timeout at all: whichever comes first, the call ends once and leaves the table.
+    // Even with a zero timeout, the call completes exactly once and is removed from the table.
     let asking = queue.call(PartitionId(0), Bytes::new(), Duration::ZERO);
     let error = within(asking).await.unwrap_err();
     assert!(error.is_late && !error.may_have_run, "{error}");

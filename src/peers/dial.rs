@@ -1,8 +1,10 @@
-//! The connection to one other node: dialled, kept, and dialled again when it is gone.
+//! Maintains the outbound connection to one node, reconnecting when it is lost.
 //!
-//! A node that has started anew dials this one, and is dialled back at once. Pauses, and the retransmissions of an attempt that began while
-//! it was away, would cost seconds in which it counts for no majority. So would the connection to a process that was killed: that has closed
-//! nothing, and the transport notices only after seconds of silence.
+//! When a restarted peer dials this node, this node dials back immediately. Otherwise the peer
+//! could not count toward a quorum for several seconds, because of backoff or the retransmission
+//! timers of an attempt that started while it was down. A stale connection would cause the same
+//! delay: a killed process does not close its connections, and the transport takes seconds to time
+//! out.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -19,21 +21,23 @@ use crate::ports::error_chain;
 use crate::ports::link::{Connection, DialTarget, LinkError, Stream};
 use crate::wire::messages::Introduction;
 
-/// A connection that has lasted so long clears the record of failures.
+/// Connection lifetime after which the backoff resets.
 const STEADY_MS: u64 = 10_000;
-/// First pause: a node that restarts is back within seconds, and others wait for it.
+/// Initial backoff. Short, because a restarting node returns within seconds and its peers are
+/// waiting for it.
 const PAUSE_MS_MIN: u64 = 100;
-/// Longest pause inside a region: one handshake each second costs nothing there.
+/// Maximum backoff within a region, where one handshake per second is cheap.
 const PAUSE_MS_MAX: u64 = 1000;
-/// Longest pause between regions.
+/// Maximum backoff between regions.
 const PAUSE_TO_REGION_MS_MAX: u64 = 5000;
-/// An attempt is not begun anew before it is so old: nodes that start together would break each other's off.
+/// Minimum age of a dial attempt before it can be restarted. Prevents nodes that start together
+/// from aborting each other's attempts.
 const ANSWER_TIME: Duration = Duration::from_millis(100);
-/// The same between regions.
+/// Minimum age of a cross-region dial attempt before it can be restarted.
 const ANSWER_TIME_OF_REGION: Duration = Duration::from_millis(500);
-/// How soon a node is dialled again that has paused the link.
+/// Delay before redialing a peer that has paused the link.
 const PAUSED_THERE: Duration = Duration::from_secs(1);
-/// How often it is looked whether a link is still paused here.
+/// Interval between checks of a locally paused link.
 const PAUSED_HERE: Duration = Duration::from_millis(100);
 
 /// Dials one node.
@@ -44,7 +48,7 @@ pub(super) struct Dialler {
     pub(super) peer: Arc<PeerConnection>,
 }
 
-/// Ends what rests on a connection, however its session ends; also when the task is aborted.
+/// Closes the connection and fails its calls when the session ends, even if the task is aborted.
 struct Up<'a> {
     dialler: &'a Dialler,
     connection: Arc<dyn Connection>,
@@ -68,14 +72,14 @@ impl Dialler {
         PeerNode::from(&self.target)
     }
 
-    /// Dials and keeps the connection until it is aborted.
+    /// Connects and reconnects until the task is aborted.
     pub(super) async fn run(self) {
         let (own, PeerNode { region, node }) = (self.shared.own.node, self.node());
         let (longest_ms, answer_time) = match region == self.shared.own.region {
             true => (PAUSE_MS_MAX, ANSWER_TIME),
             false => (PAUSE_TO_REGION_MS_MAX, ANSWER_TIME_OF_REGION),
         };
-        // In a row; and why the last attempt has failed, as it was logged: the same is not said again and again.
+        // Track consecutive failures, and the last logged error to suppress duplicates.
         let (mut failures, mut logged) = (0_u32, None);
         loop {
             while self.service.is_paused(&self.node()) {
@@ -94,7 +98,7 @@ impl Dialler {
                     logged = None;
                     let since = self.shared.clock.tick();
                     let is_paused = self.keep(connection, control, &theirs, boot).await;
-                    // One that breaks at once, time and again, is not dialled as if it had never failed.
+                    // Keep backing off if connections repeatedly fail right after the handshake.
                     if self.shared.clock.tick().millis_since(since) >= STEADY_MS {
                         failures = 0;
                     }
@@ -103,7 +107,8 @@ impl Dialler {
                 Err(error) => {
                     let why = error_chain(&error);
                     self.down(&error, &why);
-                    // By its words, not by its number: a node that was merely away at first may then say why it refuses.
+                    // Deduplicate by message, not by attempt count: a peer that was unreachable at
+                    // first may later give a reason for rejecting the connection.
                     if logged.as_ref() != Some(&why) {
                         tracing::warn!(%own, peer = %region, %node, error = %why, "failed to connect to peer; retrying");
                         logged = Some(why);
@@ -136,8 +141,9 @@ impl Dialler {
         }
     }
 
-    /// Uses a connection until it is gone; whether an operator of the other region has paused it. `boot` is the boot id that the
-    /// node had when it last dialled this one, as known before this connection was dialled.
+    /// Drives a connection until it closes. Returns whether an operator of the remote region paused
+    /// the link. `boot` is the boot ID from the peer's last inbound connection, read before this
+    /// connection was dialed.
     async fn keep(
         &self,
         connection: Arc<dyn Connection>,
@@ -159,8 +165,9 @@ impl Dialler {
             error: ConnectionError::Stopping,
         };
         let ended = tokio::select! {
-            // Why the connection was closed says more than what became of a stream. And the service must know who is there before anybody
-            // is asked: a node with another disk must not answer for the member that it was before.
+            // The order matters. The connection's close reason is more informative than a stream
+            // error. The service must also see the peer's identity before any request is sent, so
+            // that a node with a replaced disk cannot respond as its former Raft member.
             biased;
             error = connection.closed() => Err(error.into()),
             () = outlived => Err(ConnectionError::Restarted),
@@ -172,14 +179,15 @@ impl Dialler {
         up.error.is_paused_by_peer()
     }
 
-    /// There is no connection, or none any more.
+    /// Reports a lost connection or a failed connection attempt.
     fn down(&self, error: &ConnectionError, why: &str) {
         self.service.not_dialled(&self.node(), error);
         self.peer.down(why);
     }
 }
 
-/// The pause after so many failures in a row; exponential with jitter: half of it is random, so that nodes do not knock in step.
+/// Returns the exponential backoff after `failures` consecutive failures. Half of the delay is
+/// jitter, so that nodes do not retry in lockstep.
 fn pause(failures: u32, longest_ms: u64, random: u64) -> Duration {
     let longest = PAUSE_MS_MIN
         .saturating_mul(1_u64 << failures.min(10))

@@ -1,4 +1,4 @@
-//! Why a connection was not made or has ended, and why a node has not answered.
+//! Errors from peer connections and calls.
 
 use std::time::Duration;
 
@@ -11,13 +11,13 @@ use crate::peers::service::AnswerError;
 use crate::ports::link::{CloseCode, Connection, LinkError};
 use crate::wire::codec::DecodeError;
 
-/// How long is waited for the words of a node that closes a connection, once a stream of it has failed.
+/// Time to wait for the peer's close reason after a stream fails.
 const LAST_WORDS_TIMEOUT: Duration = Duration::from_millis(100);
 
-/// Why a connection was not made or has ended, or a stream of it.
+/// Reason that a connection or stream failed to open or was closed.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum ConnectionError {
-    /// The transport failed, or the other side has closed the connection.
+    /// The transport failed or the peer closed the connection.
     #[error(transparent)]
     Link(#[from] LinkError),
     #[error(transparent)]
@@ -29,19 +29,20 @@ pub(crate) enum ConnectionError {
         got: &'static str,
         expected: &'static str,
     },
-    /// The other node has ended a stream on which more was due.
+    /// The peer closed a stream before sending an expected message.
     #[error("the stream ended while waiting for {0}")]
     Ended(&'static str),
-    /// A node that starts is busy, but not for so long.
+    /// A handshake message did not arrive within the timeout, which allows for a peer that is busy
+    /// starting.
     #[error("no {0} within {seconds} s", seconds = HANDSHAKE_TIMEOUT.as_secs())]
     TimedOut(&'static str),
-    /// The other node has no answer, in its words.
+    /// The peer responded with an error.
     #[error(transparent)]
     NoAnswer(#[from] AnswerError),
-    /// By an operator of this region.
+    /// An operator of the local region paused the link.
     #[error("the link is paused by {0}")]
     Paused(RegionId),
-    /// Another process of the node has dialled this one.
+    /// The peer restarted, and its new process dialed this node.
     #[error("the node restarted")]
     Restarted,
     #[error("the node is shutting down")]
@@ -49,7 +50,7 @@ pub(crate) enum ConnectionError {
 }
 
 impl ConnectionError {
-    /// What the other side is told.
+    /// Returns the close code to send to the peer.
     pub(super) fn close_code(&self) -> CloseCode {
         match self {
             Self::Handshake(_) => CloseCode::Refused,
@@ -63,7 +64,7 @@ impl ConnectionError {
         }
     }
 
-    /// Whether this side has ended it in order: nobody need know.
+    /// Returns whether this node closed the connection deliberately, so that no warning is needed.
     pub(crate) fn is_own_doing(&self) -> bool {
         matches!(
             self,
@@ -71,7 +72,7 @@ impl ConnectionError {
         )
     }
 
-    /// Whether an operator of the other region has paused the link.
+    /// Returns whether an operator of the remote region paused the link.
     pub(crate) fn is_paused_by_peer(&self) -> bool {
         let Self::Link(LinkError::ClosedByPeer { code, .. }) = self else {
             return false;
@@ -79,8 +80,8 @@ impl ConnectionError {
         *code == CloseCode::Paused
     }
 
-    /// The reason behind this one: a node that has closed the connection has told why, and that says more than a stream
-    /// that has failed with it.
+    /// Replaces a stream error with the connection's close reason, if available, which identifies
+    /// the root cause.
     pub(super) async fn with_last_words(self, connection: &dyn Connection) -> Self {
         let is_symptom = match &self {
             Self::Link(error) => !matches!(error, LinkError::FrameTooLarge { .. }),
@@ -95,15 +96,16 @@ impl ConnectionError {
     }
 }
 
-/// Why another node, of this region or of another one, has not answered.
+/// Error from a request to another node, in any region.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{reason}")]
 pub(crate) struct CallError {
-    /// For people.
+    /// Human-readable description.
     pub(crate) reason: String,
-    /// The node may have received what was asked: then it may have done it, or do it yet.
+    /// Whether the peer may have received the request. If so, it may have executed the request or
+    /// may still do so.
     pub(crate) may_have_run: bool,
-    /// The time is over.
+    /// Whether the request timed out.
     pub(crate) is_late: bool,
 }
 
@@ -124,7 +126,8 @@ impl CallError {
         }
     }
 
-    /// Others may still take a node that starts for the leader that it was. It has done nothing, so the next one may be asked.
+    /// Creates the error for a node that is still starting, which peers may still treat as the
+    /// leader. The request was not executed, so it is safe to retry on another node.
     pub(crate) fn starting(node: NodeId) -> Self {
         Self::new(format!("node {node} is starting"), false)
     }

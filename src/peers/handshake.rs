@@ -1,4 +1,5 @@
-//! How two nodes introduce themselves, and who may connect. Each refusal names its reason; both sides log it.
+//! Connection handshake and peer validation. Every rejection carries a reason, which both sides
+//! log.
 
 use tokio::time::timeout;
 
@@ -10,7 +11,7 @@ use crate::peers::streams::{next, open, unexpected};
 use crate::ports::link::{Connection, DialTarget, PeerIdentity, Stream};
 use crate::wire::messages::{Introduction, Message, PROTOCOL_VERSION, PROTOCOL_VERSION_MIN};
 
-/// Why a node may not connect.
+/// Reason for rejecting a peer.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum HandshakeError {
     #[error(
@@ -54,7 +55,8 @@ pub(crate) enum HandshakeError {
     UnknownNode { node: NodeId, region: RegionId },
 }
 
-/// Introduces this node on a connection that it has dialled: the control stream, and who has answered.
+/// Performs the handshake on an outbound connection. Returns the control stream and the peer's
+/// introduction.
 pub(super) async fn introduce(
     own: &Introduction,
     known: &[DialTarget],
@@ -71,7 +73,8 @@ pub(super) async fn introduce(
     }
 }
 
-/// Takes the introduction of a node that has dialled this one: the control stream, on which it waits to be welcomed, and who it is.
+/// Receives and validates the hello on an inbound connection. Returns the control stream and the
+/// peer's introduction. The caller must send the welcome.
 pub(super) async fn meet(
     own: &Introduction,
     known: &[DialTarget],
@@ -92,7 +95,8 @@ pub(super) async fn meet(
     }
 }
 
-/// Whether a node that introduces itself so may connect: it must be what its certificate says, fit to this one, and be among the known.
+/// Checks that a peer matches its certificate, is compatible with this node and is listed in
+/// `known`.
 fn check(
     own: &Introduction,
     known: &[DialTarget],
@@ -129,7 +133,7 @@ fn check(
     if region != own.region && !known.iter().any(|target| target.region == region) {
         return Err(HandshakeError::UnknownRegion { node, region });
     }
-    // Region and node: a node that was moved to another region is not the one that is known.
+    // Match the region too: a node that moved to another region is a different peer.
     let is_known = |target: &DialTarget| (target.region, target.node) == (region, node);
     if !known.iter().any(is_known) {
         return Err(HandshakeError::UnknownNode { node, region });
@@ -143,7 +147,7 @@ mod tests {
     use crate::model::ids::PartitionCount;
     use crate::peers::kit_test::introduction;
 
-    /// Why a node of `eu` refuses another one, which has introduced itself so.
+    /// Returns the reason, if any, that `eu-1` rejects a peer modified by `change`.
     fn refusal(change: impl FnOnce(&mut Introduction, &mut PeerIdentity)) -> Option<String> {
         let mut theirs = introduction("eu-2");
         let mut certificate = PeerIdentity {

@@ -1,4 +1,5 @@
-//! What tests of connections share: a service that does what it is asked, nodes over QUIC on the loopback interface, streams in memory.
+//! Fixtures for peer connection tests: a scripted service, QUIC nodes on the loopback interface,
+//! and in-memory streams.
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
@@ -31,14 +32,14 @@ use crate::wire::messages::{Introduction, Message, PROTOCOL_VERSION};
 
 pub(super) const REGION: &str = "eu";
 
-/// Longer than any test lasts.
+/// A timeout that is longer than any test.
 pub(super) const LONG: Duration = Duration::from_secs(60);
 
 pub(super) fn node_id(name: &str) -> NodeId {
     name.parse().unwrap()
 }
 
-/// How a node of the region introduces itself.
+/// Returns the handshake introduction for a node in the test region.
 pub(crate) fn introduction(node: &str) -> Introduction {
     Introduction {
         protocol_min: PROTOCOL_VERSION,
@@ -54,23 +55,23 @@ pub(crate) fn introduction(node: &str) -> Introduction {
     }
 }
 
-/// Answers what a request says: `hang`, `held` (until released), `fail`, `panic`, `large`; all else is sent back, with the
-/// partition in front.
+/// A service whose behavior is selected by the request body: `hang`, `held` (blocks until
+/// released), `fail`, `panic` or `large`. Any other body is echoed, prefixed with the partition ID.
 pub(super) struct TestService {
     pub(super) is_paused: AtomicBool,
-    /// The connections that its node has dialled, or why there is none.
+    /// Result of the latest outbound connection to each peer.
     pub(super) dialled: Mutex<BTreeMap<NodeId, Result<(), String>>>,
-    /// Why others were not let in.
+    /// Rejection reason for each peer whose inbound connection was rejected.
     pub(super) refused: Mutex<BTreeMap<NodeId, String>>,
-    /// Requests being answered, and how many were at most.
+    /// Number of requests currently being handled.
     pub(super) under_way: AtomicUsize,
     pub(super) under_way_max: AtomicUsize,
     pub(super) released: Semaphore,
-    /// Through which its node asks others.
+    /// The node's outbound connections.
     connections: OnceLock<PeerConnections>,
 }
 
-/// One request less is under way, however it ends.
+/// Decrements the in-flight request count when dropped.
 struct UnderWay<'a>(&'a AtomicUsize);
 
 impl Drop for UnderWay<'_> {
@@ -92,7 +93,7 @@ impl TestService {
         })
     }
 
-    /// `huge` is answered with what needs many frames.
+    /// Handles a query. The body `huge` produces a response that spans several frames.
     async fn answer_question(&self, node: NodeId, asked: Bytes) -> Result<Bytes, AnswerError> {
         if asked.as_ref() == b"huge" {
             return Ok(vec![7; 3 * limits::FRAME_BYTES_MAX].into());
@@ -101,7 +102,7 @@ impl TestService {
     }
 }
 
-/// Nothing is said on the control stream.
+/// Waits on the control stream and fails if any message arrives.
 async fn silence(mut control: Stream) -> Result<Infallible, ConnectionError> {
     let message = next(control.receiver.as_mut(), "no message").await?;
     Err(unexpected(&message, "no message"))
@@ -119,7 +120,8 @@ impl PeerService for TestService {
         _: &Arc<dyn Connection>,
         control: Stream,
     ) -> Result<Infallible, ConnectionError> {
-        // Nobody is asked before it is known here who is there.
+        // The connection must not carry requests until the service has received the peer's
+        // introduction.
         let can_ask = |peers: &PeerConnections| peers.connection(theirs.node).is_ok();
         let state = match self.connections.get().is_some_and(can_ask) {
             true => Err("the connection became usable too early".to_owned()),
@@ -176,7 +178,7 @@ impl PeerService for TestService {
             b"panic" => panic!("injected panic"),
             b"large" => Ok(Bytes::from(vec![7; limits::CALL_ANSWER_BYTES_MAX + 1])),
             _ => {
-                // In another order than that of the requests.
+                // Yield so that responses complete out of order.
                 for _ in 0..partition.0 % 8 {
                     tokio::task::yield_now().await;
                 }
@@ -186,10 +188,10 @@ impl PeerService for TestService {
     }
 }
 
-/// Where the nodes of a test are now: a node that comes back has another port.
+/// Current address of each test node. A restarted node listens on a different port.
 pub(crate) type Addresses = Arc<Mutex<BTreeMap<NodeId, String>>>;
 
-/// QUIC, with addresses that are looked up when they are dialled.
+/// A QUIC network that resolves node addresses at dial time.
 pub(crate) struct Directed {
     pub(crate) quic: Arc<QuicNetwork>,
     pub(crate) addresses: Addresses,
@@ -225,7 +227,7 @@ pub(super) struct Region {
     pub(super) addresses: Addresses,
 }
 
-/// A node of it.
+/// A node in the test region.
 pub(super) struct TestNode {
     pub(super) id: NodeId,
     pub(super) peers: Peers,
@@ -241,7 +243,7 @@ impl Region {
         }
     }
 
-    /// Opens a node's socket, so that others can dial it.
+    /// Binds a node's socket and registers its address so that peers can dial it.
     pub(super) fn bind(&self, node: &str) -> Arc<QuicNetwork> {
         let quic = self.cluster.bind(REGION, node);
         let address = quic.local_address().to_string();
@@ -249,7 +251,7 @@ impl Region {
         quic
     }
 
-    /// Starts a node that knows these others.
+    /// Starts a node that is configured with the given peers.
     pub(super) fn start(&self, node: &str, known: &[&str]) -> TestNode {
         let quic = self.bind(node);
         let network = Arc::new(Directed {
@@ -277,7 +279,7 @@ impl Region {
             network,
             inside,
         );
-        // Before any task has run.
+        // No spawned task has run yet.
         let _ = service.connections.set(peers.inside());
         peers.accept();
         TestNode {
@@ -288,7 +290,7 @@ impl Region {
         }
     }
 
-    /// Two nodes, the first of which has reached the second.
+    /// Starts two nodes and waits until the first has connected to the second.
     pub(super) async fn of_two() -> (Self, [TestNode; 2]) {
         let region = Self::new();
         let nodes = [region.start("n1", &["n2"]), region.start("n2", &["n1"])];
@@ -298,12 +300,12 @@ impl Region {
 }
 
 impl TestNode {
-    /// Waits until it has a connection to another node.
+    /// Waits until this node is connected to `node`.
     pub(super) async fn reaches(&self, node: NodeId) {
         eventually(|| self.service.dialled.lock().unwrap().get(&node) == Some(&Ok(()))).await;
     }
 
-    /// Waits until it has none, for a reason that says this.
+    /// Waits until the connection to `node` has failed with a reason that contains `words`.
     pub(super) async fn misses(&self, node: NodeId, words: &str) {
         let is_missed = |state: &Result<(), String>| state.as_ref().is_err_and(|why| why.contains(words));
         eventually(|| {
@@ -313,7 +315,7 @@ impl TestNode {
         .await;
     }
 
-    /// Asks another node, and waits for long.
+    /// Sends a request to `node` with a long timeout.
     pub(super) async fn ask(
         &self,
         node: NodeId,
@@ -325,14 +327,14 @@ impl TestNode {
         asked.await.map_err(|error| error.reason)
     }
 
-    /// Stops it as a process stops: nothing of it answers any more.
+    /// Shuts down the node and its socket, as a process exit would.
     pub(super) async fn stop(self) {
         self.peers.stop().await;
         self.quic.shutdown().await;
     }
 }
 
-/// Waits until something is so; a test that waits for too long fails.
+/// Polls until the condition holds. Panics on timeout.
 pub(super) async fn eventually(mut is_so: impl FnMut() -> bool) {
     within(async {
         while !is_so() {
@@ -361,7 +363,7 @@ impl FrameReceiver for MemoryReceiver {
     }
 }
 
-/// Both ends of a stream.
+/// Creates an in-memory stream and returns both ends.
 pub(crate) fn memory_stream() -> (Stream, Stream) {
     let (near_sender, far_receiver) = mpsc::unbounded_channel();
     let (far_sender, near_receiver) = mpsc::unbounded_channel();
@@ -372,14 +374,15 @@ pub(crate) fn memory_stream() -> (Stream, Stream) {
     (end(near_sender, near_receiver), end(far_sender, far_receiver))
 }
 
-/// A connection of which the test is the other end.
+/// An in-memory connection whose remote end is driven by the test.
 pub(crate) struct MemoryConnection {
     peer: PeerIdentity,
     opened: mpsc::UnboundedSender<Stream>,
 }
 
 impl MemoryConnection {
-    /// The connection that a node is at the other end of, and the other ends of the streams that are opened on it.
+    /// Returns a connection to `peer` and a channel that yields the remote end of each stream
+    /// opened on it.
     pub(crate) fn to(peer: PeerNode) -> (Arc<Self>, mpsc::UnboundedReceiver<Stream>) {
         let (opened, accepted) = mpsc::unbounded_channel();
         let peer = PeerIdentity {
@@ -419,17 +422,17 @@ impl Connection for MemoryConnection {
     }
 }
 
-/// What another node gets from this one, which the test answers or not.
+/// The remote end of a peer connection, from which a test reads requests.
 pub(crate) struct OtherEnd {
-    /// Small requests.
+    /// Stream for small requests.
     pub(crate) calls: Stream,
-    /// Large ones.
+    /// Stream for large requests.
     pub(crate) large_calls: Stream,
-    /// A stream for each question.
+    /// Yields one stream per query.
     pub(crate) questions: mpsc::UnboundedReceiver<Stream>,
 }
 
-/// Connections to other nodes, and their other ends in the same order.
+/// Creates in-memory connections to `nodes` and returns their remote ends in the same order.
 pub(crate) async fn connect_to(nodes: &[PeerNode]) -> (PeerConnections, Vec<OtherEnd>) {
     let (mut connections, mut ends) = (BTreeMap::new(), Vec::new());
     for node in nodes {
@@ -438,10 +441,10 @@ pub(crate) async fn connect_to(nodes: &[PeerNode]) -> (PeerConnections, Vec<Othe
         connections.insert(node.node, Arc::clone(&peer));
         tokio::spawn(async move {
             let connection: Arc<dyn Connection> = connection;
-            // It ends with the test.
+            // Runs until the test ends.
             let _ = peer.run(&connection).await;
         });
-        // The first streams are there: the node can be asked.
+        // The connection accepts requests once both call streams are open.
         let (calls, large_calls) = (questions.recv().await.unwrap(), questions.recv().await.unwrap());
         ends.push(OtherEnd {
             calls,

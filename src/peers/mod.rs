@@ -1,17 +1,19 @@
-//! Connections between nodes, of this region and of others: who may connect, requests and their answers.
+//! Connections between nodes, within and across regions: authentication, requests and responses.
 //!
-//! Each node dials every other one and keeps that connection; so each pair has two, one for each direction of asking. These are plain
-//! tasks: `dial` is one for each other node, `serve` one for each connection that was accepted. A connection begins with a handshake on
-//! its control stream. What it is for says a `PeerService`: `region` has one for the nodes of this region, `replication` one for those of
-//! others.
+//! Every node maintains a connection to every other node, so each pair has two connections, one per
+//! request direction. They run as plain tasks: one `dial` task per peer and one `serve` task per
+//! accepted connection. A connection starts with a handshake on its control stream and is then
+//! handed to a `PeerService`. `region` implements the service for the local region, and
+//! `replication` for remote regions.
 //!
-//! - `PeerConnection::call`: a short request; many at a time share a stream, the large ones another.
-//! - `question::ask`: a question whose answer may be large, on a stream of its own.
-//! - `ask_rows`, `serve_rows`: digests and rows of a partition, to compare them or to get what no log has.
-//! - `streams::open`: a stream for all else, such as commits.
+//! - `PeerConnection::call`: short requests, multiplexed on one stream for small bodies and one for
+//!   large bodies.
+//! - `question::ask`: a query with a potentially large response, on a dedicated stream.
+//! - `ask_rows`, `serve_rows`: partition digests and rows, for anti-entropy and resync.
+//! - `streams::open`: a stream for anything else, such as commits.
 //!
-//! The nodes of a region bootstrap it over these connections, so they are there before; those to other regions come when this node has its
-//! partitions.
+//! Connections within a region start first, because the region bootstraps over them. Cross-region
+//! connections start once this node has loaded its partitions.
 
 mod answers;
 pub(crate) mod ask_rows;
@@ -52,31 +54,33 @@ use crate::wire::messages::Introduction;
 pub(crate) use error::CallError;
 pub(crate) use service::PeerService;
 
-/// How long a node may take for each answer while a connection is made.
+/// Timeout for each message of the handshake.
 pub(crate) const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Nodes whose connections are for the same.
+/// A set of peers handled by the same service.
 pub(crate) struct Neighbours {
-    /// By configuration; no others may connect.
+    /// The configured peers. No other node may connect.
     pub(crate) targets: Vec<DialTarget>,
     pub(crate) service: Arc<dyn PeerService>,
 }
 
-/// What all tasks share.
+/// State shared by all connection tasks.
 struct Shared {
-    /// How this node introduces itself.
+    /// This node's handshake introduction.
     own: Introduction,
     clock: Arc<dyn Clock>,
     entropy: Arc<dyn Entropy>,
     network: Arc<dyn Network>,
     inside: Neighbours,
-    /// The nodes of other regions, from when this one has its partitions.
+    /// Peers in remote regions. Set once this node has loaded its partitions.
     outside: OnceLock<Neighbours>,
-    /// Why each node was last refused, as it was logged; at most [`NODES_PER_REGION_MAX`](crate::model::limits::NODES_PER_REGION_MAX).
+    /// Last logged rejection reason per node. Holds at most
+    /// [`NODES_PER_REGION_MAX`](crate::model::limits::NODES_PER_REGION_MAX) entries.
     refused: Mutex<BTreeMap<NodeId, String>>,
-    /// The boot id with which each node was last let in.
+    /// Boot ID from each peer's last accepted connection.
     boots: Mutex<BTreeMap<PeerNode, u64>>,
-    /// They have changed. No `watch`: that wakes in an order of chance, and a simulated run could not be repeated.
+    /// Notified when a boot ID changes. A `watch` channel would wake tasks in random order and make
+    /// simulations nondeterministic.
     booted: Notify,
 }
 
@@ -102,10 +106,10 @@ impl Shared {
         }
     }
 
-    /// Waits until a node has been let in with another boot id than `known`, and returns the new one.
+    /// Waits until `node` connects with a boot ID other than `known`, and returns the new ID.
     async fn restart_of(&self, node: PeerNode, known: Option<u64>) -> Option<u64> {
         loop {
-            // Before the look: a change after it is not missed.
+            // Register before checking, so that no change is missed.
             let booted = self.booted.notified();
             let boot = self.boot_of(node);
             if boot != known {
@@ -144,7 +148,8 @@ pub(crate) struct Peers {
 }
 
 impl Peers {
-    /// Dials the other nodes of this node's region, and again whenever a connection is lost. Where there is none, this costs nothing.
+    /// Starts connecting to the other nodes in the local region, reconnecting as needed. Spawns no
+    /// tasks in a single-node region.
     pub(crate) fn start(
         own: Introduction,
         clock: Arc<dyn Clock>,
@@ -177,12 +182,12 @@ impl Peers {
         self.tasks.lock()
     }
 
-    /// The connections to the other nodes of the region.
+    /// Returns the connections to the other nodes in the local region.
     pub(crate) fn inside(&self) -> PeerConnections {
         self.inside.clone()
     }
 
-    /// Serves whoever dials this node, from now on.
+    /// Starts accepting inbound connections. Idempotent.
     pub(crate) fn accept(&self) {
         if self.is_accepting.swap(true, Ordering::AcqRel) {
             return;
@@ -195,21 +200,22 @@ impl Peers {
         });
     }
 
-    /// Dials the nodes of other regions, and lets them in. Once.
+    /// Starts dialing and accepting nodes in remote regions. Must be called only once.
     pub(crate) fn connect_regions(&self, outside: Neighbours) {
         self.shared.dial(&outside, &mut self.lock());
         let _ = self.shared.outside.set(outside);
         self.accept();
     }
 
-    /// Closes what this node has dialled; dials and accepts no more. What was accepted ends with the network.
+    /// Closes outbound connections and stops dialing and accepting. Inbound connections close when
+    /// the network shuts down.
     pub(crate) async fn stop(&self) {
         let mut tasks = std::mem::take(&mut *self.lock());
         tasks.shutdown().await;
     }
 }
 
-/// The connections to the other nodes of a region, for those who ask them something. Cheap to clone.
+/// Client handles for the other nodes in the local region. Cheap to clone.
 #[derive(Clone)]
 pub(crate) struct PeerConnections(Arc<BTreeMap<NodeId, Arc<PeerConnection>>>);
 
@@ -224,7 +230,7 @@ impl PeerConnections {
         })
     }
 
-    /// See [`PeerConnection::call`].
+    /// Sends a short request to `node` with [`PeerConnection::call`].
     pub(crate) async fn call(
         &self,
         node: NodeId,
@@ -235,7 +241,7 @@ impl PeerConnections {
         self.get(node)?.call(partition, body, timeout).await
     }
 
-    /// See [`question::ask`].
+    /// Sends a query to `node` on a dedicated stream with [`question::ask`].
     pub(crate) async fn ask(
         &self,
         node: NodeId,
@@ -246,7 +252,7 @@ impl PeerConnections {
         question::ask(connection.as_ref(), request, timeout).await
     }
 
-    /// The connection to a node, for other streams.
+    /// Returns the connection to `node`, for opening other streams.
     pub(crate) fn connection(&self, node: NodeId) -> Result<Arc<dyn Connection>, CallError> {
         self.get(node)?.connection()
     }

@@ -1,4 +1,5 @@
-//! Nodes over QUIC: they reach each other, ask and answer; who is refused, and what garbage does; one goes and comes back.
+//! Tests for peer connections over QUIC: requests, rejected peers, protocol violations and
+//! restarts.
 
 use super::kit_test::{LONG, REGION, Region, TestNode, eventually, introduction, node_id};
 use super::*;
@@ -26,7 +27,7 @@ async fn a_thousand_concurrent_calls_get_their_own_answers() {
     assert_eq!(load(&one, to), (0, limits::CALL_PLACES_MAX));
 }
 
-/// The requests to a node that are not answered yet, and the places that are free.
+/// Returns the number of in-flight requests to a peer and the number of available permits.
 fn load(of: &TestNode, to: NodeId) -> (usize, usize) {
     of.peers.inside.get(to).unwrap().load()
 }
@@ -46,7 +47,7 @@ async fn a_call_that_hangs_ends_with_its_timeout_and_others_go_on() {
     let large = one.ask(to, 2, "large").await.unwrap_err();
     assert!(large.contains("exceeds the limit"), "{large}");
     assert_eq!(one.ask(to, 2, "c").await.unwrap(), "2 c");
-    // Long enough for a loaded machine to send it, and to see that it was sent.
+    // The timeout leaves a loaded machine enough time to send the request and mark it as sent.
     let error = within(call(Duration::from_secs(1))).await.unwrap().unwrap_err();
     assert!(error.is_late && error.may_have_run, "{error}");
     hanging.abort();
@@ -58,7 +59,7 @@ async fn a_call_that_hangs_ends_with_its_timeout_and_others_go_on() {
 async fn a_node_that_stops_is_missed_and_reached_again_when_it_is_back() {
     let (region, [one, two]) = Region::of_two().await;
     let (to, peers) = (two.id, one.peers.inside());
-    // Under way when the node stops: it was sent, so it may have been done.
+    // This request is in flight when the node stops, so it may have been executed.
     let under_way = tokio::spawn(async move {
         let hang = Bytes::from_static(b"hang");
         peers.call(to, PartitionId(1), hang, LONG).await
@@ -80,7 +81,7 @@ async fn a_node_that_stops_is_missed_and_reached_again_when_it_is_back() {
 #[tokio::test]
 async fn a_node_that_dials_is_dialled_back_though_an_earlier_attempt_hangs() {
     let region = Region::new();
-    // Nobody answers there.
+    // This socket never responds.
     let silent = tokio::net::UdpSocket::bind("127.0.0.1:0").await.unwrap();
     let address = silent.local_addr().unwrap().to_string();
     region.addresses.lock().unwrap().insert(node_id("n2"), address);
@@ -88,7 +89,7 @@ async fn a_node_that_dials_is_dialled_back_though_an_earlier_attempt_hangs() {
     within(silent.recv(&mut [0; 2000])).await.unwrap();
     let two = region.start("n2", &["n1"]);
     eventually(|| !one.service.dialled.lock().unwrap().is_empty()).await;
-    // Had it waited for the end of that attempt, it would have told of the failure first.
+    // Waiting for the hung attempt would have reported a failure first.
     assert_eq!(one.service.dialled.lock().unwrap()[&two.id], Ok(()));
 }
 
@@ -140,7 +141,7 @@ async fn a_node_is_neither_let_in_nor_dialled_while_it_is_paused() {
     one.reaches(two.id).await;
 }
 
-/// A connection from n2 that n1 has welcomed, and its control stream.
+/// Completes a handshake from n2 to n1 and returns the connection and its control stream.
 async fn welcomed(region: &Region, from: &QuicNetwork) -> (Arc<dyn Connection>, Stream) {
     let target = DialTarget {
         region: REGION.parse().unwrap(),
@@ -173,7 +174,7 @@ async fn garbage_closes_its_connection_as_a_protocol_violation_and_nothing_else(
     three.reaches(one.id).await;
     let two = region.bind("n2");
 
-    // On a stream of requests.
+    // Send garbage on a request stream.
     let (connection, _control) = welcomed(&region, &two).await;
     let request = CallRequest {
         id: CallId(0),
@@ -188,7 +189,7 @@ async fn garbage_closes_its_connection_as_a_protocol_violation_and_nothing_else(
     within(stream.sender.send(garbage)).await.unwrap();
     violates(&connection, "format 103 is unknown").await;
 
-    // On the control stream.
+    // Send an unexpected message on the control stream.
     let (connection, mut control) = welcomed(&region, &two).await;
     let wrong = Message::AskBootstrap.encode();
     within(control.sender.send(wrong)).await.unwrap();
@@ -210,6 +211,6 @@ async fn an_answer_comes_whole_however_large_and_what_has_none_says_why() {
     let late = within(ask(b"hang", Duration::from_millis(50))).await;
     let late = late.unwrap_err();
     assert!(late.is_late && late.may_have_run, "{late}");
-    // Nobody works for an asker that has gone.
+    // The handler is canceled once the caller has timed out.
     eventually(|| two.service.under_way.load(Ordering::SeqCst) == 0).await;
 }

@@ -1,5 +1,5 @@
-//! One question and its answer, whatever their size, on a stream of their own: neither a long answer nor a slow one stands in the way
-//! of others.
+//! Request-response exchanges on dedicated streams, so that a large or slow response does not block
+//! other requests.
 
 use std::sync::Weak;
 use std::time::Duration;
@@ -21,7 +21,8 @@ use crate::ports::stall::detect_stall;
 use crate::wire::codec::DecodeError;
 use crate::wire::messages::{AppliedThere, Message};
 
-/// Lets another node answer a [`PeerRequest`](crate::wire::requests::PeerRequest), of which these are the bytes: the whole answer, at most
+/// Sends an encoded [`PeerRequest`](crate::wire::requests::PeerRequest) and returns the complete
+/// response, which is limited to
 /// [`FORWARDED_ANSWER_BYTES_MAX`](limits::FORWARDED_ANSWER_BYTES_MAX).
 pub(crate) async fn ask(
     connection: &dyn Connection,
@@ -31,7 +32,8 @@ pub(crate) async fn ask(
     ask_within(connection, request, timeout, None).await
 }
 
-/// The same for a large answer, which may stand still for `period`, and take up to [`DOWNLOAD_MS_MAX`](limits::DOWNLOAD_MS_MAX).
+/// Sends a request for a large response. The transfer may stall for up to `period` and take up to
+/// [`DOWNLOAD_MS_MAX`](limits::DOWNLOAD_MS_MAX) in total.
 pub(crate) async fn download(
     connection: &dyn Connection,
     request: Bytes,
@@ -54,7 +56,7 @@ async fn ask_within(
         CallError::new(reason, may_have_run)
     };
     let (begun, opening) = (Instant::now(), period.unwrap_or(timeout));
-    // Waits while as many streams are open as may be: until then nothing is asked.
+    // Waits while the connection is at its stream limit. The request has not been sent yet.
     let opened = timeout_at(begun + opening, connection.open_stream()).await;
     let opened = opened.map_err(|_| CallError::late(node, opening, false))?;
     let mut stream = opened.map_err(|error| no_answer(&error, false))?;
@@ -67,14 +69,14 @@ async fn ask_within(
     answer.ok_or_else(|| CallError::starting(node))
 }
 
-/// None from a node that starts.
+/// Sends the request and reads the response. Returns `None` if the peer is still starting.
 async fn exchange(stream: &mut Stream, request: Bytes) -> Result<Option<Bytes>, ConnectionError> {
     stream.sender.send(Message::Question(request).encode()).await?;
     let mut answer = BytesMut::new();
     loop {
         match next(stream.receiver.as_mut(), "a response").await? {
             Message::AnswerPart(part) => {
-                // `>`: the largest listing stays below.
+                // The largest possible listing fits within the limit.
                 if answer.len() + part.len() > limits::FORWARDED_ANSWER_BYTES_MAX {
                     return Err(DecodeError::new("a response", "it is too large").into());
                 }
@@ -90,16 +92,16 @@ async fn exchange(stream: &mut Stream, request: Bytes) -> Result<Option<Bytes>, 
     }
 }
 
-/// Answers what another node has asked, as long as it waits for that.
+/// Runs a request handler and sends its response. Cancels the handler if the caller stops waiting.
 pub(crate) async fn answer(answering: impl Future<Output = Result<Bytes, AnswerError>>, mut stream: Stream) {
     let asker_is_gone = stream.receiver.receive();
     let answered = tokio::select! {
         biased;
         answered = answering => answered,
-        // It keeps its end open as long as it waits, and has nothing more to say.
+        // The caller sends nothing more, but keeps its side of the stream open while it waits.
         _ = asker_is_gone => return,
     };
-    // An asker that has given up in between is no reason to give up the connection.
+    // A canceled request is no reason to close the connection.
     let _ = send(answered, stream.sender.as_mut()).await;
 }
 
@@ -117,7 +119,8 @@ async fn send(answered: Result<Bytes, AnswerError>, sender: &mut dyn FrameSender
     sender.send(Message::AnswerEnd(end).encode()).await
 }
 
-/// Answers a [`PeerRequest`](crate::wire::requests::PeerRequest) as this node answers clients, however it has come.
+/// Executes a [`PeerRequest`](crate::wire::requests::PeerRequest) like a client request, regardless
+/// of how it arrived.
 pub(crate) async fn execute(
     context: &NodeContext,
     from: PeerNode,
@@ -129,8 +132,9 @@ pub(crate) async fn execute(
     answered.map_err(|error| AnswerError(error_chain(&error)))
 }
 
-/// Asks a node of another region what that has durably applied of some partitions, or of all if none is named; it answers for those that
-/// it leads. The caller bounds the time.
+/// Fetches the durably applied version vectors of `partitions` from a node in another region. An
+/// empty list selects all partitions. The peer reports only the partitions it leads. The caller
+/// must apply a timeout.
 pub(crate) async fn ask_vectors(
     connection: &dyn Connection,
     partitions: Vec<PartitionId>,

@@ -1,4 +1,4 @@
-//! Connections that other nodes have dialled.
+//! Serves inbound peer connections.
 
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -17,7 +17,7 @@ use crate::ports::link::{CloseCode, Connection, LinkError, Stream};
 use crate::wire::messages::{Introduction, Message};
 
 impl Shared {
-    /// Serves one connection until it is gone.
+    /// Serves one connection until it closes.
     pub(super) async fn serve(self: Arc<Self>, connection: Arc<dyn Connection>) {
         let peer = PeerNode::from(connection.peer());
         let PeerNode { region, node } = peer;
@@ -30,7 +30,7 @@ impl Shared {
         let why = error_chain(&error);
         connection.close(error.close_code(), &why);
         let own = self.own.node;
-        // Why the other side has closed it, that says.
+        // A peer that closes the connection logs the reason itself.
         if error.is_own_doing() || matches!(error, ConnectionError::Link(LinkError::ClosedByPeer { .. })) {
             tracing::debug!(%own, peer = %region, %node, error = %why, "link from peer closed");
             return;
@@ -65,11 +65,12 @@ impl Shared {
             free: Arc::new(Semaphore::new(limits::CALL_PLACES_MAX)),
         };
         let mut control = neighbours.service.accepted(&theirs, connection, control);
-        // Streams end with this set: when the session ends, nothing of it goes on.
+        // Dropping the set aborts all stream tasks when the session ends.
         let mut streams = JoinSet::new();
         loop {
             tokio::select! {
-                // In order, so that a simulated run can be repeated; none of them is ready all the time.
+                // A fixed order keeps simulations deterministic. No branch is always ready, so none
+                // starves.
                 biased;
                 ended = &mut control => return ended,
                 stream = connection.accept_stream() => {
@@ -83,13 +84,15 @@ impl Shared {
         }
     }
 
-    /// Notes why a node was refused; false when it was refused for the same before: it comes again and again.
+    /// Records the reason for rejecting `node`. Returns `false` if the reason is unchanged, so that
+    /// retries do not flood the log.
     fn is_news(&self, node: NodeId, why: &str) -> bool {
         let mut refused = self.lock_refused();
         if refused.get(&node).is_some_and(|before| before == why) {
             return false;
         }
-        // `>=`: there is room for one more then. With more nodes some are logged again.
+        // Evict an entry to make room. With more nodes than the limit, some rejections are logged
+        // again.
         if refused.len() >= limits::NODES_PER_REGION_MAX {
             refused.pop_first();
         }
@@ -98,7 +101,7 @@ impl Shared {
     }
 }
 
-/// What a stream is for is said by its first message.
+/// Dispatches a stream based on its first message.
 async fn serve_stream(
     answering: Answering,
     theirs: Arc<Introduction>,
@@ -106,7 +109,8 @@ async fn serve_stream(
 ) -> Result<(), ConnectionError> {
     let frame = match stream.receiver.receive().await {
         Ok(Some(frame)) => frame,
-        // Whoever has opened it has given up, maybe in the middle of a large request: all else on the connection goes on.
+        // The peer abandoned the stream, possibly partway through a large request. The connection
+        // remains usable.
         Ok(None) | Err(LinkError::Failed(_)) => return Ok(()),
         Err(error) => return Err(error.into()),
     };

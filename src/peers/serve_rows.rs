@@ -1,4 +1,5 @@
-//! Gives another node the digest or the rows of a partition, as of one moment and with the vector of that moment.
+//! Serves a consistent snapshot of a partition's digest or rows to a peer, together with its
+//! version vector.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -14,9 +15,11 @@ use crate::storage::partition::{ReadError, Scrub, SnapshotSource, SourceError};
 use crate::wire::messages::Message;
 use crate::wire::snapshot::SnapshotId;
 
-/// As long as clients wait for something, a source rests for as long as it has worked, so that the disk is theirs, too. Of the processors they
-/// have most anyway: reading has a lower priority. It rests no longer than this: where processors are busy, it has worked for a small part of
-/// that time.
+/// Maximum delay between chunks.
+///
+/// While client requests are in flight, the sender sleeps for as long as the last read took, to
+/// share disk bandwidth. Clients already get most of the CPU because the read runs at low priority.
+/// The delay is capped because, under CPU contention, little of the elapsed time was spent reading.
 const REST_MAX: Duration = Duration::from_millis(50);
 
 #[derive(Debug, thiserror::Error)]
@@ -37,8 +40,8 @@ enum ServeError {
     NotHeld(PartitionId),
 }
 
-/// Answers [`Message::AskRows`] or [`Message::AskDigest`] of a node of the region `asker`, or says why there is nothing. Whoever asked
-/// may be gone: that ends the stream and nothing else.
+/// Handles [`Message::AskRows`] or [`Message::AskDigest`] from a node in region `asker`, responding
+/// with the data or an error. If the requester goes away, only this stream is affected.
 pub(crate) async fn serve(context: &NodeContext, asker: RegionId, asked: Message, stream: &mut Stream) {
     let sent = async {
         match asked {
@@ -73,10 +76,10 @@ pub(crate) async fn serve(context: &NodeContext, asker: RegionId, asked: Message
     let _ = stream.sender.send(Message::AnswerEnd(Err(error)).encode()).await;
 }
 
-/// The leader speaks for its region: other nodes may be behind it. Inside the region each copy speaks for itself.
+/// Checks that this node may serve the partition. Only the leader serves remote regions, because
+/// followers may lag. Any replica serves the local region.
 fn check_source(context: &NodeContext, asker: RegionId, partition: PartitionId) -> Result<(), ServeError> {
     let own = context.identity.region;
-    // `<`: partitions count from 0.
     let exists = partition.0 < context.identity.partitions.get();
     match asker == own {
         true if !exists || !context.groups.holds(partition) => Err(ServeError::NotHeld(partition)),
@@ -85,7 +88,7 @@ fn check_source(context: &NodeContext, asker: RegionId, partition: PartitionId) 
     }
 }
 
-/// Sends the leaves of the digest under those of its sums that are others than these.
+/// Sends the digest leaves under each local sum that differs from `sums`.
 async fn send_digest(
     context: &NodeContext,
     stream: &mut Stream,
@@ -114,7 +117,7 @@ async fn send_rows(
     let open = move || SnapshotSource::open(store.as_ref(), partition, snapshot);
     let held = context.groups.holding_since(partition);
     let mut source = context.blocking.run(open).await??.for_another_region(wanted);
-    // Between two steps of joining, rows are ahead of their vector.
+    // Between the steps of a merge, the rows are ahead of their version vector.
     if held.is_none() || context.groups.holding_since(partition) != held {
         return Err(ServeError::Closed);
     }
@@ -128,7 +131,7 @@ async fn send_rows(
         };
         let frame;
         (source, frame) = context.blocking.run_behind(read).await?;
-        // Without the time that the link takes.
+        // Exclude the time spent sending.
         let took = context.clock.tick().after(begun);
         if let Some((frame, is_last)) = frame? {
             stream.sender.send(frame).await?;

@@ -1,4 +1,4 @@
-//! Answering over a stream in memory: bounds, failures, and what is not answered any more.
+//! Tests for request handling over an in-memory stream: limits, failures and cancellation.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::Ordering;
@@ -14,7 +14,7 @@ use crate::ports::link::FrameReceiver;
 use crate::ports::link_conformance::within;
 use crate::wire::messages::{CallAnswer, CallId, CallRequest};
 
-/// A stream of requests from n2 that is answered.
+/// A request stream from n2 and the task that serves it.
 struct Served {
     stream: Stream,
     service: Arc<TestService>,
@@ -66,7 +66,7 @@ impl Served {
         }
     }
 
-    /// So many answers, by id.
+    /// Receives `count` responses, keyed by call ID.
     async fn collect(&mut self, count: usize) -> BTreeMap<u64, Result<Bytes, String>> {
         let mut all = BTreeMap::new();
         while all.len() < count {
@@ -106,7 +106,7 @@ async fn a_request_that_fails_or_panics_or_hangs_or_has_too_large_an_answer_fail
         1,
         "the hung request should still be in flight"
     );
-    // The stream goes on.
+    // The stream remains usable.
     served.send(vec![request(9, "more")]).await;
     assert_eq!(served.collect(1).await[&9], Ok(Bytes::from_static(b"3 more")));
 }
@@ -203,7 +203,7 @@ async fn what_is_no_request_or_of_no_partition_breaks_the_protocol() {
     }
 }
 
-/// A stream whose other end was dropped in the middle of a frame, as QUIC shows it.
+/// A receiver that fails as QUIC does when the sender is dropped in the middle of a frame.
 struct Torn;
 
 #[async_trait]

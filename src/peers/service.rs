@@ -1,4 +1,4 @@
-//! What connections are for: the hooks through which `region` and `replication` use them.
+//! Hooks through which `region` and `replication` use peer connections.
 
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -13,13 +13,13 @@ use crate::peers::error::ConnectionError;
 use crate::ports::link::{Connection, Stream};
 use crate::wire::messages::{Introduction, Message};
 
-/// Why a request has no answer, for people on the other side.
+/// Human-readable error returned to the peer when its request fails.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{0}")]
 pub(crate) struct AnswerError(pub(crate) String);
 
 impl AnswerError {
-    /// As much of it as is sent.
+    /// Returns the message, truncated to the wire limit.
     pub(super) fn words(mut self) -> String {
         let len = self.0.floor_char_boundary(limits::CALL_REASON_BYTES_MAX);
         self.0.truncate(len);
@@ -27,18 +27,20 @@ impl AnswerError {
     }
 }
 
-/// What the connections to some nodes are for.
+/// Handles the connections to a set of peers.
 ///
-/// Each future is dropped when its connection ends, or nobody waits for it any more: what must be finished runs elsewhere.
+/// Each future is dropped when its connection closes or its caller stops waiting. Work that must
+/// complete has to run in a separate task.
 #[async_trait]
 pub(crate) trait PeerService: Send + Sync + 'static {
-    /// Whether an operator has paused the connections to a node: it is not dialled, and not let in.
+    /// Returns whether an operator has paused the link to a node. Paused peers are neither dialed
+    /// nor accepted.
     fn is_paused(&self, _: &PeerNode) -> bool {
         false
     }
 
-    /// This node has dialled another one: works on the control stream until the connection ends, and says why. Nobody is asked on the
-    /// connection before this was polled once.
+    /// Drives the control stream of an outbound connection and returns the error that ended it.
+    /// This future is polled at least once before any request is sent on the connection.
     async fn dialled(
         &self,
         theirs: &Introduction,
@@ -46,10 +48,10 @@ pub(crate) trait PeerService: Send + Sync + 'static {
         control: Stream,
     ) -> Result<Infallible, ConnectionError>;
 
-    /// The connection that this node had dialled has ended, or there was none to be had.
+    /// Called when an outbound connection closes or cannot be established.
     fn not_dialled(&self, node: &PeerNode, why: &ConnectionError);
 
-    /// Another node has dialled this one: works on the control stream until the connection ends, and says why.
+    /// Drives the control stream of an inbound connection and returns the error that ended it.
     async fn accepted(
         &self,
         theirs: &Introduction,
@@ -57,10 +59,11 @@ pub(crate) trait PeerService: Send + Sync + 'static {
         control: Stream,
     ) -> Result<Infallible, ConnectionError>;
 
-    /// A node that has dialled this one was refused, or its connection has failed.
+    /// Called when an inbound connection is rejected or fails.
     fn not_accepted(&self, _: &PeerNode, _: &str) {}
 
-    /// Serves another stream of such a connection, by its first message. An error ends the connection.
+    /// Serves an additional stream of an inbound connection, based on its first message. An error
+    /// closes the connection.
     async fn serve(
         &self,
         theirs: &Introduction,
@@ -68,7 +71,7 @@ pub(crate) trait PeerService: Send + Sync + 'static {
         stream: Stream,
     ) -> Result<(), ConnectionError>;
 
-    /// Answers a short request about a partition, which exists.
+    /// Handles a short request. The partition ID has already been validated.
     async fn answer(&self, _: NodeId, _: PartitionId, _: Bytes) -> Result<Bytes, AnswerError> {
         Err(AnswerError(
             "this request type is not supported between regions".to_owned(),

@@ -1,4 +1,4 @@
-//! Messages on the streams of a connection.
+//! Helpers for sending and receiving messages on streams.
 
 use crate::model::ids::{PartitionCount, PartitionId};
 use crate::peers::error::ConnectionError;
@@ -6,14 +6,14 @@ use crate::ports::link::{Connection, FrameReceiver, Stream};
 use crate::wire::codec::DecodeError;
 use crate::wire::messages::Message;
 
-/// Opens a stream with its first message, which says what it is for.
+/// Opens a stream and sends the first message, which determines the stream's purpose.
 pub(crate) async fn open(connection: &dyn Connection, first: &Message) -> Result<Stream, ConnectionError> {
     let mut stream = connection.open_stream().await?;
     stream.sender.send(first.encode()).await?;
     Ok(stream)
 }
 
-/// The next message of a stream that must not end.
+/// Receives the next message, treating the end of the stream as an error.
 pub(crate) async fn next(
     receiver: &mut dyn FrameReceiver,
     expected: &'static str,
@@ -24,19 +24,18 @@ pub(crate) async fn next(
     }
 }
 
-/// Another message than the one that was due.
+/// Creates the error for a message of the wrong type.
 pub(crate) fn unexpected(got: &Message, expected: &'static str) -> ConnectionError {
     let got = got.name();
     ConnectionError::Unexpected { got, expected }
 }
 
-/// Refuses partitions that do not exist.
+/// Rejects out-of-range partition IDs.
 pub(crate) fn exist(
     what: &'static str,
     mut partitions: impl Iterator<Item = PartitionId>,
     count: PartitionCount,
 ) -> Result<(), DecodeError> {
-    // `>=`: partitions count from 0.
     if partitions.any(|partition| partition.0 >= count.get()) {
         return Err(DecodeError::new(
             what,

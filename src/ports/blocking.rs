@@ -1,29 +1,30 @@
-//! The port for work that may wait for the disk: on threads of its own, or at once where the order of events must be
-//! reproducible.
+//! Port for work that may block on disk I/O. Runs the work on dedicated threads, or inline when
+//! execution must be deterministic.
 
-/// How much lower the priority is of work for which no client waits. Where all processors are busy, its thread gets about a third of what
-/// another gets: clients go first, and a region under full load still ships what it has written.
+/// Nice increment for background work. Under CPU contention, a background thread gets about a third
+/// of the CPU time of a normal thread. Clients take priority, but a fully loaded region still ships
+/// its writes.
 const NICENESS: i32 = 5;
 
-/// Where work that may wait for the disk runs.
+/// Execution strategy for work that may block on disk I/O.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum BlockingWork {
-    /// On the runtime's blocking threads, so that nobody else waits with it.
+    /// Runs on the runtime's blocking pool, so that other tasks are not blocked.
     Threads,
-    /// In the task that asks, after the others had their turn: for simulation, where the disk never waits.
+    /// Runs in the calling task after a yield. Used in simulation, where the disk never blocks.
     AtOnce,
 }
 
-/// The work did not end: the runtime stops, or the work has panicked.
+/// The blocking task panicked or was canceled by runtime shutdown.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("blocking task did not complete: {0}")]
 pub struct EndedEarly(String);
 
 impl BlockingWork {
-    /// Does the work and gives its result.
+    /// Runs `work` and returns its result.
     ///
     /// # Errors
-    /// [`EndedEarly`].
+    /// Returns [`EndedEarly`] if `work` panics or the runtime shuts down.
     pub async fn run<T, F>(self, work: F) -> Result<T, EndedEarly>
     where
         T: Send + 'static,
@@ -40,10 +41,10 @@ impl BlockingWork {
         }
     }
 
-    /// The same for work for which no client waits: where processors are busy, it gives way to what clients need.
+    /// Runs `work` at low priority, so that client requests take precedence under CPU contention.
     ///
     /// # Errors
-    /// [`EndedEarly`].
+    /// Returns [`EndedEarly`] if `work` panics or the runtime shuts down.
     pub async fn run_behind<T, F>(self, work: F) -> Result<T, EndedEarly>
     where
         T: Send + 'static,
@@ -55,10 +56,11 @@ impl BlockingWork {
         }
     }
 
-    /// The same for work that may be so short that to hand it over would cost more than to do it here.
+    /// Runs `work` at low priority if `is_long`. Otherwise runs it inline, which is cheaper than a
+    /// thread handoff.
     ///
     /// # Errors
-    /// [`EndedEarly`].
+    /// Returns [`EndedEarly`] if offloaded work panics or the runtime shuts down.
     pub async fn run_behind_if<T, F>(self, is_long: bool, work: F) -> Result<T, EndedEarly>
     where
         T: Send + 'static,
@@ -72,8 +74,8 @@ impl BlockingWork {
     }
 }
 
-/// On a thread that ends with the work: without privileges a thread cannot take back the priority that it gave up. The caller waits for it,
-/// and so does a runtime that stops.
+/// Runs `work` on a temporary thread, because an unprivileged thread cannot raise its priority
+/// again. Blocks the caller, and therefore runtime shutdown, until it finishes.
 fn with_low_priority<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> T {
     let thread = std::thread::spawn(move || {
         give_way();
@@ -83,9 +85,11 @@ fn with_low_priority<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'stati
     done.unwrap_or_else(|panic| std::panic::resume_unwind(panic))
 }
 
-/// Lowers the priority of this thread for good, which does nothing for which a client waits.
+/// Permanently lowers the priority of the current thread. Only for threads that never serve
+/// clients.
 pub(crate) fn give_way() {
-    // Elsewhere it would count for the whole process. Where it is forbidden, the work is done all the same.
+    // On other platforms, `nice` affects the whole process. If the call is not permitted, the work
+    // runs at normal priority.
     if cfg!(target_os = "linux") {
         let _ = rustix::process::nice(NICENESS);
     }
@@ -102,7 +106,7 @@ mod tests {
         let niceness = || getpriority_process(None).unwrap();
         let own = niceness();
         let behind = BlockingWork::Threads.run_behind(niceness).await;
-        // 19 is the lowest priority there is.
+        // 19 is the lowest priority.
         assert_eq!(behind, Ok((own + NICENESS).min(19)));
         assert_eq!(BlockingWork::Threads.run(niceness).await, Ok(own));
     }

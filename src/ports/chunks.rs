@@ -1,9 +1,14 @@
-//! The chunk port: the bytes of objects on the disk of this node, named by their hash.
+//! Chunk port: content-addressed storage for object data on the local disk.
 //!
-//! Implemented by segment files and, for simulation, in memory. Both pass the suite in `storage/chunks/conformance.rs`.
+//! Implemented with segment files, and in memory for simulation. Both implementations pass the
+//! suite in `storage/chunks/conformance.rs`.
 //!
-//! A chunk that something refers to is never removed, if whoever makes the reference keeps to this order: [`pin`](ChunkStore::pin) the
-//! chunk; [`put`](ChunkStore::put) it, or see by [`has`](ChunkStore::has) that it is there; commit the reference; drop the pin.
+//! A referenced chunk is never removed, provided that the reference is created in this order:
+//!
+//! 1. [`pin`](ChunkStore::pin) the chunk.
+//! 2. [`put`](ChunkStore::put) it, or confirm with [`has`](ChunkStore::has) that it exists.
+//! 3. Commit the reference.
+//! 4. Drop the pin.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -17,61 +22,65 @@ use crate::model::chunk::{Chunk, ChunkOwner};
 use crate::model::object::ChunkId;
 use crate::ports::store::StoreError;
 
-/// Why the chunk store did not do it.
+/// Error from a chunk store operation.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ChunkError {
-    /// What is on the disk is not what was put. The right bytes are to be got elsewhere, and put again.
+    /// The chunk failed verification. Repair it by fetching it from another replica and putting it
+    /// again.
     #[error("chunk {id} is corrupt: {detail}")]
     Damaged { id: ChunkId, detail: String },
-    /// As any write or read; [`StoreError::DiskFull`] when nothing was put for want of space.
+    /// A read or write failed. [`StoreError::DiskFull`] means that nothing was stored.
     #[error(transparent)]
     Store(#[from] StoreError),
 }
 
-/// Tells whether something refers to a chunk. It may read the store, but not use the chunk store, which waits for the answer.
+/// Callback that returns whether a chunk is referenced. It may read the store, but must not call
+/// the chunk store, which is blocked on the result.
 pub type IsUsed = Arc<dyn Fn(&ChunkId) -> Result<bool, StoreError> + Send + Sync>;
 
-/// Some of the chunks, in the order of their ids.
+/// A page of chunk IDs in ascending order.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ChunkPage {
     pub ids: Vec<ChunkId>,
-    /// Where to go on: behind this one. None at the end.
+    /// Exclusive cursor for the next page. `None` on the last page.
     pub next: Option<ChunkId>,
 }
 
-/// What a chunk store has.
+/// Space usage of a chunk store.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct ChunkUsage {
     pub chunks: u64,
-    /// Their bytes.
+    /// Total size of the stored chunks.
     pub bytes: u64,
-    /// What they take on the disk, with what was removed and is still there.
+    /// Disk space used, including removed chunks that have not been compacted yet.
     pub disk_bytes: u64,
 }
 
-/// Chunks on the disk of this node. A future that is dropped may have done its work all the same.
+/// Stores chunks on the local disk. An operation may still take effect if its future is dropped.
 #[async_trait]
 pub trait ChunkStore: Send + Sync + 'static {
-    /// Stores a chunk of up to [`CHUNK_BYTES_MAX`](crate::model::limits::CHUNK_BYTES_MAX) bytes: it is durable when this returns. One that is
-    /// there is not written again, but counts as put now; one that is known to be damaged is written anew.
+    /// Durably stores a chunk of up to [`CHUNK_BYTES_MAX`](crate::model::limits::CHUNK_BYTES_MAX)
+    /// bytes. An existing chunk only has its last put time refreshed, unless it is known to be
+    /// corrupt, in which case it is rewritten.
     ///
     /// # Errors
-    /// [`ChunkError::Store`].
+    /// Returns [`ChunkError::Store`] if the write fails.
     async fn put(&self, chunk: Chunk) -> Result<ChunkId, ChunkError>;
 
-    /// The bytes of a chunk, verified.
+    /// Reads and verifies a chunk.
     ///
     /// # Errors
-    /// [`ChunkError::Damaged`], from then on the chunk counts as missing for [`Self::has`]; [`ChunkError::Store`].
+    /// Returns [`ChunkError::Damaged`] if verification fails, after which [`Self::has`] reports the
+    /// chunk as missing. Returns [`ChunkError::Store`] if the read fails.
     async fn get(&self, id: ChunkId) -> Result<Option<Bytes>, ChunkError>;
 
-    /// Which of the chunks are there, in the order of the ids. It reads none of them.
+    /// Returns whether each chunk exists, in the order of `ids`. Does not read chunk data.
     ///
     /// # Errors
-    /// [`ChunkError::Store`].
+    /// Returns [`ChunkError::Store`] if a lookup fails.
     async fn has(&self, ids: &[ChunkId]) -> Result<Vec<bool>, ChunkError>;
 
-    /// Keeps a chunk from being removed as long as the pin lives. It need not be there yet.
+    /// Prevents removal of a chunk until the pin is dropped. The chunk does not have to exist yet.
     fn pin(&self, id: ChunkId) -> ChunkPin;
 
     /// Returns whether at least one pin on the chunk exists.
@@ -85,38 +94,42 @@ pub trait ChunkStore: Send + Sync + 'static {
     /// [`ChunkError::Store`].
     fn owner_bytes(&self, owner: ChunkOwner) -> Result<u64, ChunkError>;
 
-    /// The next chunks behind `after`, in the order of their ids.
+    /// Returns the page of chunk IDs following `after`, in ascending order.
     ///
     /// # Errors
-    /// [`ChunkError::Store`].
+    /// Returns [`ChunkError::Store`] if the scan fails.
     async fn list(&self, after: Option<ChunkId>) -> Result<ChunkPage, ChunkError>;
 
-    /// Removes those of the chunks that are not pinned, were not put for so long, and that nothing refers to; `is_used` is asked when the
-    /// rest is certain, and nobody can put or pin the chunk in between. Tells how many it has removed. Works on a full disk.
+    /// Removes the given chunks if they are unpinned, unreferenced and have not been put for
+    /// `idle`. Returns the number removed. Works on a full disk.
+    ///
+    /// `is_used` is checked last, and no put or pin can intervene between that check and the
+    /// removal.
     ///
     /// # Errors
-    /// [`ChunkError::Store`]: some may be removed.
+    /// Returns [`ChunkError::Store`] on failure. Some chunks may already have been removed.
     async fn remove(&self, ids: &[ChunkId], idle: Duration, is_used: IsUsed) -> Result<u64, ChunkError>;
 
-    /// Gives space of removed chunks back to the disk, and tells how many bytes; some may be left for the next time if it is not 0.
-    /// Works on a full disk.
+    /// Reclaims the space of removed chunks and returns the number of bytes freed. If the result is
+    /// nonzero, another call may free more. Works on a full disk.
     ///
     /// # Errors
-    /// [`ChunkError::Store`].
+    /// Returns [`ChunkError::Store`] if a read or write fails.
     async fn compact(&self) -> Result<u64, ChunkError>;
 
-    /// Reads chunks behind `after`, until it has read `bytes_max` bytes, and tells which are damaged. Then they count as missing for
-    /// [`Self::has`], and [`Self::put`] repairs them.
+    /// Verifies the chunks following `after` until `bytes_max` bytes have been read, and returns
+    /// the IDs of corrupt chunks. [`Self::has`] then reports those chunks as missing, and
+    /// [`Self::put`] repairs them.
     ///
     /// # Errors
-    /// [`ChunkError::Store`].
+    /// Returns [`ChunkError::Store`] if the store fails.
     async fn verify_some(&self, after: Option<ChunkId>, bytes_max: u64) -> Result<ChunkPage, ChunkError>;
 
-    /// What it has; costs microseconds.
+    /// Returns the current space usage. Takes only microseconds.
     fn usage(&self) -> ChunkUsage;
 }
 
-/// Keeps a chunk from being removed.
+/// Guard that prevents a chunk from being removed.
 #[must_use = "the chunk is unpinned when this guard is dropped"]
 #[derive(Debug)]
 pub struct ChunkPin {
@@ -138,18 +151,18 @@ impl Drop for ChunkPin {
 
 #[derive(Debug, Default)]
 struct PinTable {
-    /// How many pins each has.
+    /// Pin count per chunk.
     pinned: BTreeMap<ChunkId, usize>,
-    /// Those that are being removed. Whoever pins one of them now finds that it is gone.
+    /// Chunks being removed. They appear missing to callers that pin them now.
     leaving: BTreeSet<ChunkId>,
 }
 
-/// The pins of a chunk store, for its implementations.
+/// Pin tracking shared by the chunk store implementations.
 #[derive(Debug, Default)]
 pub struct ChunkPins(Mutex<PinTable>);
 
 impl ChunkPins {
-    /// See [`ChunkStore::pin`].
+    /// Implements [`ChunkStore::pin`].
     pub fn pin(self: &Arc<Self>, id: ChunkId) -> ChunkPin {
         *self.0.lock().pinned.entry(id).or_default() += 1;
         ChunkPin {
@@ -164,7 +177,8 @@ impl ChunkPins {
         self.0.lock().pinned.contains_key(id)
     }
 
-    /// Begins to remove those that are not pinned, and gives them back. [`Self::end_removal`] must follow.
+    /// Marks the unpinned chunks in `ids` as being removed and returns them. The caller must then
+    /// call [`Self::end_removal`].
     pub fn begin_removal(&self, ids: &[ChunkId]) -> Vec<ChunkId> {
         let mut table = self.0.lock();
         let free = ids.iter().filter(|id| !table.pinned.contains_key(*id));
@@ -173,7 +187,7 @@ impl ChunkPins {
         free
     }
 
-    /// They are gone, or stay.
+    /// Clears the removal marks, whether or not the chunks were removed.
     pub fn end_removal(&self, ids: &[ChunkId]) {
         let mut table = self.0.lock();
         for id in ids {
@@ -181,7 +195,8 @@ impl ChunkPins {
         }
     }
 
-    /// Whether a chunk is being removed. To be asked before one looks for it: a removal that begins later sees the pin.
+    /// Returns whether a chunk is being removed. Call this before the chunk lookup: a removal that
+    /// starts later will observe the pin.
     #[must_use]
     pub fn is_leaving(&self, id: &ChunkId) -> bool {
         self.0.lock().leaving.contains(id)

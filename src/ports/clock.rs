@@ -1,4 +1,5 @@
-//! The clock port: where `now` comes from. The model takes `now` as an argument; actors read it here, once per event.
+//! Clock port. The model takes `now` as an argument, and actors read it from a clock once per
+//! event.
 
 use std::fmt;
 use std::sync::Arc;
@@ -10,33 +11,36 @@ use crate::model::hlc::WallTime;
 use crate::model::mutation::{self, Mutation};
 use crate::model::tick::Tick;
 
-/// A physical clock. It may jump in both directions; nothing but the hybrid logical clock may rely on its order.
+/// A physical clock. Wall time may jump in either direction, so only the hybrid logical clock may
+/// use it for ordering.
 pub trait Clock: Send + Sync + 'static {
-    /// The time now.
+    /// Returns the current wall time.
     fn now(&self) -> WallTime;
 
-    /// The time for durations: it only grows, whatever the physical clock does.
+    /// Returns monotonic time, for measuring durations.
     fn tick(&self) -> Tick;
 }
 
-/// The system's clock, shifted by a constant: the offset is 0 except in drills that show what a wrong clock does.
+/// The system clock plus a constant offset. The offset is zero except in failure drills that
+/// simulate clock skew.
 #[derive(Debug, Clone, Copy)]
 pub struct SystemClock {
     offset_ms: i64,
     started: Duration,
 }
 
-/// A time that only grows, and counts that for which the machine was suspended: a leader whose machine has slept must not take
-/// its leases for fresh (0018). The standard library's does not count it on Linux.
+/// Returns monotonic time including time spent suspended, so that a leader does not treat expired
+/// leases as valid after a resume (decision 0018). On Linux, the standard library's clock excludes
+/// suspended time.
 #[cfg(target_os = "linux")]
 fn steady_time() -> Duration {
     let time = rustix::time::clock_gettime(rustix::time::ClockId::Boottime);
-    // Neither is ever negative: it counts from when the machine was started.
+    // Time since boot is never negative.
     let nanos = u32::try_from(time.tv_nsec).unwrap_or_default();
     Duration::new(u64::try_from(time.tv_sec).unwrap_or_default(), nanos)
 }
 
-/// A time that only grows.
+/// Returns monotonic time.
 #[cfg(not(target_os = "linux"))]
 fn steady_time() -> Duration {
     static FIRST: std::sync::LazyLock<std::time::Instant> = std::sync::LazyLock::new(std::time::Instant::now);
@@ -50,7 +54,7 @@ impl Default for SystemClock {
 }
 
 impl SystemClock {
-    /// A clock that shows `offset_ms` more (or less) than the system's.
+    /// Creates a clock that runs `offset_ms` ahead of the system clock, or behind it if negative.
     #[must_use]
     pub fn with_offset_ms(offset_ms: i64) -> Self {
         Self {
@@ -67,23 +71,25 @@ impl Clock for SystemClock {
     }
 
     fn now(&self) -> WallTime {
-        // A system clock before 1970 shows as 0: the hybrid clock then counts on from what it has seen.
+        // Times before 1970 are clamped to zero. The hybrid logical clock then advances from the
+        // latest timestamp it has observed.
         let since_epoch = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
         let micros = u64::try_from(since_epoch.as_micros()).unwrap_or(u64::MAX);
         WallTime::from_micros(micros.saturating_add_signed(self.offset_ms.saturating_mul(1000)))
     }
 }
 
-/// The time that the nodes of a cluster share: that of this node's own clock, unless it is too far from the middle of all
-/// clocks, which counts then. It decides what has expired, so regions must agree on it (0028).
+/// Cluster-wide time: the local clock, or the median of all clocks if the local clock deviates too
+/// far from it. Expiry is based on this time, so it must be consistent across regions (decision
+/// 0028).
 ///
-/// Between two looks at the clocks it follows the steady time, so that a clock that is set wrong moves nothing before the
-/// others were asked.
+/// Between synchronizations it advances with monotonic time, so a jump in the local clock has no
+/// effect until it has been compared with the peers' clocks.
 pub struct ClusterClock {
     own: Arc<dyn Clock>,
-    /// How far the own clock may be from the middle and still count.
+    /// Maximum deviation from the median at which the local clock is still used.
     tolerance_ms: u64,
-    /// How far this time is ahead of the steady one, in microseconds.
+    /// Offset of cluster time from monotonic time.
     offset_micros: AtomicI64,
 }
 
@@ -94,8 +100,8 @@ impl fmt::Debug for ClusterClock {
 }
 
 impl ClusterClock {
-    /// Begins with the node's own clock. With `max_drift` times of two nodes differ by no more than that, as each is within
-    /// half of it.
+    /// Creates a cluster clock initialized from the local clock. Each node stays within half of
+    /// `max_drift` of the median, so any two nodes differ by at most `max_drift`.
     #[must_use]
     pub fn new(own: Arc<dyn Clock>, max_drift: Duration) -> Self {
         let clock = Self {
@@ -107,20 +113,21 @@ impl ClusterClock {
         clock
     }
 
-    /// What this node's own clock shows: what others are told.
+    /// Returns the uncorrected local time, which is the value reported to peers.
     #[must_use]
     pub fn own_time(&self) -> WallTime {
         self.own.now()
     }
 
-    /// What both the shared time and this node's own clock have reached: one of them may be wrong.
+    /// Returns the earlier of cluster time and local time, since either may be wrong.
     #[must_use]
     pub fn earlier_time(&self) -> WallTime {
         self.now().min(self.own_time())
     }
 
-    /// Looks at the clocks of the other nodes of this region and of the other regions, given as their offsets from the steady
-    /// time. Each region has one voice. Returns how far this node's own clock is ahead of the middle, in milliseconds.
+    /// Recomputes cluster time from the clocks of the region's other nodes and of the other
+    /// regions, given as offsets from monotonic time. Each region has one vote. Returns how far the
+    /// local clock is ahead of the median, in milliseconds.
     pub fn agree(
         &self,
         nodes_ms: impl IntoIterator<Item = i64>,
@@ -131,7 +138,7 @@ impl ClusterClock {
         let region_ms = middle_ms(nodes_ms.into_iter().chain([own_ms])).unwrap_or(own_ms);
         let agreed_ms = middle_ms(regions_ms.into_iter().chain([region_ms])).unwrap_or(own_ms);
         let ahead_ms = own_ms.saturating_sub(agreed_ms);
-        // `<=`: at the tolerance itself two nodes differ by what is allowed.
+        // Inclusive: at exactly the tolerance, two nodes are still within the allowed drift.
         let is_good =
             ahead_ms.unsigned_abs() <= self.tolerance_ms || mutation::is_on(Mutation::TrustOwnClock);
         let offset_micros = if is_good {
@@ -155,17 +162,18 @@ impl Clock for ClusterClock {
     }
 }
 
-/// The last second that RFC 3339 has a text for.
+/// Last second representable in RFC 3339.
 const RFC_3339_SECONDS_MAX: u64 = 253_402_300_799;
 
-/// A time as RFC 3339 with milliseconds; what lies outside its years is shown as its first or last second. Texts sort as times do.
+/// Formats a time as RFC 3339 with millisecond precision, clamped to the years 1970 to 9999. The
+/// strings sort chronologically.
 #[must_use]
 pub fn time_text(time: SystemTime) -> String {
     let last = UNIX_EPOCH + Duration::from_secs(RFC_3339_SECONDS_MAX);
     humantime::format_rfc3339_millis(time.clamp(UNIX_EPOCH, last)).to_string()
 }
 
-/// See [`time_text`].
+/// Formats a wall time with [`time_text`].
 #[must_use]
 pub fn wall_time_text(time: WallTime) -> String {
     let last = Duration::from_secs(RFC_3339_SECONDS_MAX);
@@ -176,7 +184,7 @@ pub fn wall_time_text(time: WallTime) -> String {
 mod tests {
     use super::*;
 
-    /// Shows what it was set to, while its steady time passes by itself.
+    /// Test clock whose wall time and monotonic time are set independently.
     #[derive(Default)]
     struct Settable {
         micros: AtomicI64,
@@ -260,7 +268,7 @@ mod tests {
         let first = clock.tick();
         std::thread::sleep(Duration::from_millis(20));
         let passed = clock.tick().after(first);
-        // Each tick is cut to microseconds.
+        // Ticks are truncated to microseconds.
         let longest = begun.elapsed() + Duration::from_millis(1);
         assert!(
             passed >= Duration::from_millis(19) && passed <= longest,

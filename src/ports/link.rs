@@ -1,7 +1,8 @@
-//! The link port: authenticated connections between nodes that carry ordered streams of frames.
+//! Link port: authenticated connections between nodes, carrying ordered streams of frames.
 //!
-//! A frame is an opaque byte string of at most [`crate::model::limits::FRAME_BYTES_MAX`]; what it means is `wire`'s
-//! business. Implemented over QUIC by `transport`, and over a simulated network in simulation.
+//! A frame is an opaque byte string of at most [`crate::model::limits::FRAME_BYTES_MAX`] bytes,
+//! whose encoding is defined in `wire`. Implemented over QUIC by `transport`, and over a simulated
+//! network in simulation.
 
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
@@ -12,34 +13,30 @@ use serde::{Deserialize, Serialize};
 
 use crate::model::ids::{ClusterName, NodeId, RegionId};
 
-/// Who a peer's certificate says it is.
+/// A peer's identity according to its certificate.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PeerIdentity {
-    /// Its cluster.
     pub cluster: ClusterName,
-    /// Its region.
     pub region: RegionId,
-    /// Its node.
     pub node: NodeId,
-    /// When its certificate expires.
     pub certificate_expires: SystemTime,
 }
 
-/// What a node shows to others, and whose certificates it takes.
+/// Status of a node's certificate and trusted certificate authorities.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Credentials {
-    /// Until when others take its certificate.
+    /// Time after which peers reject this node's certificate.
     pub expires: SystemTime,
-    /// The authorities that it trusts.
+    /// Certificate authorities that the node trusts.
     pub authorities: Vec<TrustedAuthority>,
-    /// Why what its files hold now is not in use.
+    /// Reason that the current certificate files could not be loaded, if any.
     pub error: Option<String>,
-    /// Connections that were refused or closed since the certificate of the other side was revoked.
+    /// Number of connections rejected or closed because the peer's certificate was revoked.
     pub revoked_connections: u64,
 }
 
 impl Credentials {
-    /// Those of a network that has no authorities.
+    /// Creates credentials for a network without certificate authorities.
     #[must_use]
     pub fn until(expires: SystemTime) -> Self {
         Self {
@@ -51,50 +48,52 @@ impl Credentials {
     }
 }
 
-/// An authority that a node trusts.
+/// A certificate authority that a node trusts.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TrustedAuthority {
-    /// The first 16 digits of its certificate's SHA-256 fingerprint.
+    /// First 16 hex digits of the CA certificate's SHA-256 fingerprint.
     pub fingerprint: String,
-    /// When it expires, and every certificate of it.
+    /// Expiry of the CA, which also invalidates every certificate it issued.
     pub expires: SystemTime,
-    /// Whether it has issued this node's certificate.
+    /// Whether this CA issued the node's certificate.
     pub issued_own: bool,
-    /// The connections whose other side has shown a certificate of it.
+    /// Number of connections whose peer presented a certificate from this CA.
     pub connections: usize,
 }
 
-/// Tells what a node shows, and whom it trusts, now.
+/// Callback that returns the node's current credentials.
 pub type ShowCredentials = Arc<dyn Fn() -> Credentials + Send + Sync>;
 
-/// Whom to dial.
+/// Identity and address of a peer to dial.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct DialTarget {
-    /// Its region; the certificate it shows must say the same.
+    /// Expected region, which must match the peer's certificate.
     pub region: RegionId,
-    /// Its node; the certificate it shows must say the same.
+    /// Expected node ID, which must match the peer's certificate.
     pub node: NodeId,
-    /// `host:port` of its QUIC endpoint.
+    /// `host:port` of the peer's QUIC endpoint.
     pub address: String,
 }
 
-/// Why a side closed a connection, as a number on the wire. Never renumbered.
+/// Reason for closing a connection. The numeric codes are part of the wire protocol and must never
+/// change.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum CloseCode {
-    /// The node shuts down, or the connection is no longer needed.
+    /// The node is shutting down or no longer needs the connection.
     Done,
-    /// The peer is not acceptable as it is: other cluster, partition count, unknown region, protocol version.
+    /// The peer has an incompatible cluster name, partition count or protocol version, or is in an
+    /// unknown region.
     Refused,
     /// The link was paused by an operator.
     Paused,
-    /// The peer broke the protocol: garbage, an oversized frame.
+    /// The peer violated the protocol, for example with a malformed or oversized frame.
     ProtocolViolation,
-    /// This side failed.
+    /// The closing side had an internal failure.
     InternalError,
 }
 
 impl CloseCode {
-    /// The number on the wire.
+    /// Returns the numeric wire code.
     #[must_use]
     pub fn number(self) -> u32 {
         match self {
@@ -106,7 +105,7 @@ impl CloseCode {
         }
     }
 
-    /// The code of a number; unknown ones (of newer peers) count as [`CloseCode::InternalError`].
+    /// Decodes a wire code. Unknown codes from newer peers map to [`CloseCode::InternalError`].
     #[must_use]
     pub fn from_number(number: u64) -> Self {
         match number {
@@ -119,49 +118,40 @@ impl CloseCode {
     }
 }
 
-/// Why a connection or stream is not, or no longer, usable.
+/// Error from a connection or stream.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum LinkError {
-    /// The address does not resolve or nothing answers there.
+    /// The address does not resolve or does not respond.
     #[error("cannot reach {address}: {detail}")]
     Unreachable {
-        /// The address dialled.
         address: String,
-        /// What the network said.
+        /// Underlying network error.
         detail: String,
     },
-    /// The handshake failed: certificate of another authority, expired, of another name.
+    /// The handshake failed, for example because the certificate is untrusted, expired or issued
+    /// for another name.
     #[error("handshake failed: {0}")]
     Handshake(String),
-    /// The peer closed the connection and said why.
+    /// The peer closed the connection.
     #[error("closed by peer: {reason}")]
-    ClosedByPeer {
-        /// Its code.
-        code: CloseCode,
-        /// Its words.
-        reason: String,
-    },
+    ClosedByPeer { code: CloseCode, reason: String },
     /// This side closed the connection.
     #[error("closed locally: {reason}")]
-    ClosedLocally {
-        /// Why.
-        reason: String,
-    },
-    /// Nothing was heard for the idle timeout.
+    ClosedLocally { reason: String },
+    /// Nothing was received within the idle timeout.
     #[error("timed out: nothing was received from the peer")]
     TimedOut,
-    /// A frame's length is over the limit.
+    /// A frame exceeds the size limit.
     #[error("a frame of {len} bytes exceeds the limit of {max}")]
     FrameTooLarge {
-        /// The length announced.
+        /// Declared frame length in bytes.
         len: u64,
-        /// The limit.
         max: usize,
     },
-    /// Too little has come of what was asked for, within so long.
+    /// A transfer made too little progress within the given period.
     #[error("the transfer stalled for {} ms", .0.as_millis())]
     Stalled(Duration),
-    /// The stream ended inside a frame, or any other failure of the transport.
+    /// The stream ended mid-frame, or the transport failed in some other way.
     #[error("link failed: {0}")]
     Failed(String),
 }
@@ -169,42 +159,40 @@ pub enum LinkError {
 /// Sends frames, in order, on one stream.
 #[async_trait]
 pub trait FrameSender: Send {
-    /// Queues one frame; waits while the peer's flow-control window is full.
+    /// Queues one frame, waiting while the peer's flow-control window is full.
     ///
     /// # Errors
-    /// When the stream or connection is gone.
+    /// Fails if the stream or connection is closed.
     async fn send(&mut self, frame: Bytes) -> Result<(), LinkError>;
 }
 
 /// Receives frames, in order, from one stream.
 #[async_trait]
 pub trait FrameReceiver: Send {
-    /// The next frame, or `None` when the peer finished the stream.
+    /// Returns the next frame, or `None` if the peer finished the stream.
     ///
     /// # Errors
-    /// [`LinkError::FrameTooLarge`], or when the stream or connection is gone.
+    /// Fails with [`LinkError::FrameTooLarge`] for an oversized frame, or with another error if the
+    /// stream or connection is lost.
     async fn receive(&mut self) -> Result<Option<Bytes>, LinkError>;
 
-    /// Bytes of the next frame that a `receive` had taken in when it was given up; 0 where frames come whole.
+    /// Returns the number of bytes of the next frame buffered by a canceled `receive`. Zero for
+    /// transports that deliver whole frames.
     fn partial_bytes(&self) -> usize {
         0
     }
 }
 
-/// Both directions of one stream.
+/// A bidirectional stream.
 pub struct Stream {
-    /// To the peer.
     pub sender: Box<dyn FrameSender>,
-    /// From the peer.
     pub receiver: Box<dyn FrameReceiver>,
 }
 
-/// Bytes that went over the network, with all that the transport adds.
+/// Network byte counts, including transport overhead.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Traffic {
-    /// To the peer.
     pub sent_bytes: u64,
-    /// From the peer.
     pub received_bytes: u64,
 }
 
@@ -218,33 +206,34 @@ impl std::ops::AddAssign for Traffic {
 /// An authenticated connection to one node.
 #[async_trait]
 pub trait Connection: Send + Sync {
-    /// Who is at the other end, by its certificate.
+    /// Returns the peer's identity from its certificate.
     fn peer(&self) -> &PeerIdentity;
 
-    /// Opens a stream to the peer. The peer sees it once the first frame was sent.
+    /// Opens a stream, which becomes visible to the peer once the first frame is sent.
     ///
     /// # Errors
-    /// When the connection is gone.
+    /// Fails if the connection is closed.
     async fn open_stream(&self) -> Result<Stream, LinkError>;
 
-    /// The next stream that the peer opens.
+    /// Waits for the peer to open a stream.
     ///
     /// # Errors
-    /// When the connection is gone.
+    /// Fails if the connection is closed.
     async fn accept_stream(&self) -> Result<Stream, LinkError>;
 
     /// The transport's current estimate of the round-trip time.
     fn round_trip(&self) -> Duration;
 
-    /// What it has carried so far. Nothing, where the transport does not count.
+    /// Returns the bytes transferred so far, or zero if the transport does not track them.
     fn traffic(&self) -> Traffic {
         Traffic::default()
     }
 
-    /// Closes at once; the peer is told `code` and `reason` (cut at 200 bytes).
+    /// Closes the connection immediately, sending `code` and up to 200 bytes of `reason` to the
+    /// peer.
     fn close(&self, code: CloseCode, reason: &str);
 
-    /// Waits until the connection is gone and says why.
+    /// Waits until the connection closes and returns the reason.
     async fn closed(&self) -> LinkError;
 }
 
@@ -257,8 +246,8 @@ pub trait Network: Send + Sync + 'static {
     /// [`LinkError::Unreachable`], [`LinkError::Handshake`], [`LinkError::TimedOut`].
     async fn dial(&self, target: &DialTarget) -> Result<Arc<dyn Connection>, LinkError>;
 
-    /// The next incoming connection whose handshake succeeded; failed ones are logged by the transport with the
-    /// reason and the peer's address. `None` once closed.
+    /// Returns the next inbound connection that completes its handshake, or `None` after shutdown.
+    /// The transport logs failed handshakes with the reason and the peer's address.
     async fn accept(&self) -> Option<Arc<dyn Connection>>;
 
     /// Stops accepting and closes all connections.

@@ -1,6 +1,8 @@
-//! What every implementation of the link port must do, as functions that its tests call with a [`Harness`].
+//! Conformance suite for the link port. Each implementation's tests call these functions with a
+//! [`Harness`].
 //!
-//! Only the port's traits are used here; what is particular to QUIC or TLS is tested beside it.
+//! The suite uses only the port's traits. Behavior specific to QUIC or TLS is tested with the
+//! transport.
 
 use std::future::Future;
 use std::sync::Arc;
@@ -12,33 +14,32 @@ use bytes::Bytes;
 use crate::model::limits;
 use crate::ports::link::{CloseCode, Connection, DialTarget, LinkError, Network, Stream};
 
-/// Everything here is done long before this; a test that hangs must fail.
+/// A generous timeout that turns a hang into a test failure.
 const TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Makes nodes of one cluster that can reach each other.
+/// Creates mutually reachable nodes in one cluster.
 pub(crate) trait Harness {
-    /// A new node, listening.
+    /// Starts a listening node.
     fn node(&self, region: &str, node: &str) -> impl Future<Output = TestNode>;
 
-    /// An address where nobody listens.
+    /// Returns an address with no listener.
     fn address_of_nobody(&self) -> String;
 }
 
 /// A node under test.
 pub(crate) struct TestNode {
-    /// Its network.
     pub(crate) network: Arc<dyn Network>,
-    /// How others dial it.
+    /// The target that peers use to dial this node.
     pub(crate) target: DialTarget,
 }
 
-/// Two nodes and a connection between them, as both see it.
+/// Two nodes and both ends of a connection between them.
 pub(crate) struct Pair {
     pub(crate) dialler: TestNode,
     pub(crate) acceptor: TestNode,
-    /// The dialling side's end.
+    /// The dialer's end.
     pub(crate) dialled: Arc<dyn Connection>,
-    /// The accepting side's end.
+    /// The acceptor's end.
     pub(crate) accepted: Arc<dyn Connection>,
 }
 
@@ -56,7 +57,7 @@ pub(crate) fn target(region: &str, node: &str, address: &str) -> DialTarget {
     }
 }
 
-/// The error of a dial that must not succeed.
+/// Dials `target` and returns the error. Panics if the dial succeeds.
 pub(crate) async fn dial_error(node: &TestNode, target: &DialTarget) -> LinkError {
     match within(node.network.dial(target)).await {
         Ok(connection) => panic!("connected to {:?}", connection.peer()),
@@ -78,7 +79,8 @@ pub(crate) async fn connected(harness: &impl Harness) -> Pair {
     }
 }
 
-/// A stream opened by the dialling side, as both see it. Its first frame is spent on making it known.
+/// Opens a stream from the dialer and returns both ends. Exchanges one frame, because a stream is
+/// invisible to the acceptor until then.
 pub(crate) async fn stream(pair: &Pair) -> (Stream, Stream) {
     let mut opened = within(pair.dialled.open_stream()).await.unwrap();
     within(opened.sender.send(Bytes::from_static(b"open")))
@@ -106,7 +108,8 @@ pub(crate) async fn both_sides_know_who_the_other_is(harness: &impl Harness) {
         (pair.dialler.target.region, pair.dialler.target.node)
     );
     assert_eq!(dialled.cluster, accepted.cluster);
-    // No way there and back takes longer than all of them together; before the first is measured it is a guess.
+    // No round trip can exceed the total elapsed time. The one-second floor covers the initial
+    // estimate, which applies until the first measurement.
     let longest = begun.elapsed().max(Duration::from_secs(1));
     assert!(pair.dialled.round_trip() < longest);
 }
@@ -120,7 +123,7 @@ pub(crate) async fn streams_keep_the_order_of_frames_in_both_directions(harness:
     ] {
         let sending = async {
             for number in 0..2000_u32 {
-                // Sizes around packets' edges, empty frames included.
+                // Cover sizes around packet boundaries, including empty frames.
                 let frame = vec![number.to_le_bytes()[0]; (number as usize * 37) % 3000];
                 sender.send(Bytes::from(frame)).await.unwrap();
             }
@@ -147,7 +150,7 @@ pub(crate) async fn a_finished_stream_ends_after_its_last_frame(harness: &impl H
     drop(near.sender);
     assert_eq!(within(far.receiver.receive()).await.unwrap().unwrap(), "last");
     assert_eq!(within(far.receiver.receive()).await.unwrap(), None);
-    // The other direction goes on.
+    // The opposite direction stays open.
     within(far.sender.send(Bytes::from_static(b"answer")))
         .await
         .unwrap();
@@ -173,7 +176,7 @@ pub(crate) async fn a_frame_at_the_limit_arrives_and_one_over_it_is_not_sent(har
         max: limits::FRAME_BYTES_MAX,
     };
     assert_eq!(error, expected);
-    // Nothing of it was sent: the stream still works.
+    // No part of the oversized frame was sent, so the stream still works.
     within(near.sender.send(Bytes::from_static(b"next")))
         .await
         .unwrap();
@@ -187,7 +190,8 @@ pub(crate) async fn a_dropped_receive_loses_nothing(harness: &impl Harness) {
     let sending = near.sender.send(frame.clone());
     let receiving = async {
         loop {
-            // Far too short for the whole frame, so that it is dropped many times half-way.
+            // The timeout is far too short for the whole frame, so the receive is repeatedly
+            // canceled midway.
             if let Ok(received) =
                 tokio::time::timeout(Duration::from_micros(50), far.receiver.receive()).await
             {
@@ -273,7 +277,7 @@ pub(crate) async fn another_node_than_the_one_meant_is_refused_on_both_sides(har
             "{error}"
         );
     }
-    // The accepting side hands over none of them, only this one.
+    // `accept` skips the failed connections and returns only this one.
     let (dialled, accepted) =
         within(async { tokio::join!(dialler.network.dial(&acceptor.target), acceptor.network.accept()) })
             .await;
@@ -314,7 +318,7 @@ pub(crate) async fn many_streams_run_side_by_side(harness: &impl Harness) {
             task.await.unwrap();
         }
     };
-    // Each answer is waited for, and not all of them together: the speed of the machine is not what is asked.
+    // The timeout applies per response, so that the test does not depend on the machine's speed.
     tokio::join!(echo, talk);
 }
 
@@ -359,7 +363,7 @@ pub(crate) async fn a_receiver_that_does_not_read_holds_back_its_sender_and_no_o
             .unwrap();
         assert_eq!(within(receiver.receive()).await.unwrap().unwrap(), "heartbeat");
     }
-    // Reading lets it go on.
+    // Reading unblocks the sender.
     for _ in 0..300 {
         assert_eq!(
             within(far.receiver.receive()).await.unwrap().unwrap().len(),

@@ -1,6 +1,7 @@
-//! What the store needs of the outside world, as traits: clock, entropy, store, chunks, links; and where blocking work runs.
+//! Interfaces to the environment: clock, entropy, store, chunks, links and blocking work.
 //!
-//! Each port has one conformance suite that all its implementations pass. Nothing here does I/O.
+//! Each port has one conformance suite that all its implementations pass. This module performs no
+//! I/O.
 
 pub mod blocking;
 pub mod chunks;
@@ -15,7 +16,7 @@ mod write_set;
 #[cfg(test)]
 pub(crate) mod link_conformance;
 
-/// An error and what caused it, on one line.
+/// Formats an error and its sources on one line.
 #[must_use]
 pub fn error_chain(error: &dyn std::error::Error) -> String {
     let mut text = error.to_string();

@@ -1,25 +1,24 @@
-//! The port for spans: what took how long, as part of a trace. Whoever takes them must be quick and never fail.
+//! Port for exporting trace spans. Sinks must be fast and infallible.
 
 use crate::model::hlc::WallTime;
 use crate::model::trace::{SpanId, TraceContext};
 
-/// What a span is to the spans around it.
+/// Relationship of a span to its parent and children.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum SpanKind {
-    /// It answers a request.
+    /// Handles an incoming request.
     Server,
-    /// It asks somebody else and waits.
+    /// Sends a request and waits for the response.
     Client,
-    /// It does a part of the work of its parent.
+    /// Performs part of the parent's work.
     Internal,
-    /// It takes in what its parent has sent, maybe long after that has ended.
+    /// Processes a message sent by the parent, possibly long after the parent ended.
     Consumer,
 }
 
-/// What is known of a span.
+/// Value of a span attribute.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum SpanValue {
-    /// Words.
     Text(String),
     /// A count or a code.
     Number(i64),
@@ -37,29 +36,26 @@ impl From<u16> for SpanValue {
     }
 }
 
-/// Something that has ended.
+/// A completed span, ready for export.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct FinishedSpan {
-    /// Its place in the trace.
+    /// Identifies the span and its trace.
     pub context: TraceContext,
-    /// The span that it is a part of, if any.
+    /// `None` for a root span.
     pub parent: Option<SpanId>,
-    /// What it is to that one.
     pub kind: SpanKind,
-    /// What was done. There are only so many names.
+    /// Operation name. Must have low cardinality.
     pub name: String,
-    /// When it began.
     pub begun: WallTime,
-    /// When it ended.
     pub ended: WallTime,
-    /// Whether it has failed through a fault of the store.
+    /// Whether the operation failed with a server-side error.
     pub is_failed: bool,
-    /// What else is known of it.
     pub attributes: Vec<(&'static str, SpanValue)>,
 }
 
-/// Takes spans.
+/// Receives finished spans.
 pub trait SpanSink: Send + Sync + 'static {
-    /// Takes one. On the thread that has done the work: nothing may be waited for, and what there is no room for is dropped.
+    /// Records a span. Called on the thread that did the work, so it must not block. Drops the span
+    /// if the buffer is full.
     fn take(&self, span: FinishedSpan);
 }

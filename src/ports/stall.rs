@@ -1,6 +1,8 @@
-//! The time limit of a large answer: it is given up when it stands still, not when it is slow.
+//! Stall detection for large responses, which time out when they stop making progress, not when
+//! they are slow.
 //!
-//! Transfers share their link, however thin it is. With a limit on the whole, all would end just before they are through, and begin anew.
+//! Concurrent transfers share the bandwidth of a link. With an overall deadline on a slow link,
+//! they could all time out just before completing and then start over.
 
 use std::time::Duration;
 
@@ -11,8 +13,8 @@ use tokio::time::{Instant, timeout};
 use crate::model::limits;
 use crate::ports::link::{FrameReceiver, LinkError, Stream};
 
-/// Has a stream fail with [`LinkError::Stalled`] when less than [`PROGRESS_BYTES_MIN`](limits::PROGRESS_BYTES_MIN) come while it is waited
-/// for so long.
+/// Wraps a stream so that it fails with [`LinkError::Stalled`] if fewer than
+/// [`PROGRESS_BYTES_MIN`](limits::PROGRESS_BYTES_MIN) bytes arrive within `period` of waiting.
 pub(crate) fn detect_stall(stream: Stream, period: Duration) -> Stream {
     let Stream { sender, receiver } = stream;
     let receiver = Box::new(StallDetector {
@@ -28,11 +30,11 @@ pub(crate) fn detect_stall(stream: Stream, period: Duration) -> Stream {
 struct StallDetector {
     receiver: Box<dyn FrameReceiver>,
     period: Duration,
-    /// Of this period. The time in which nobody receives does not count.
+    /// Time left in the current period. Only time spent in `receive` counts.
     left: Duration,
-    /// Of all frames so far.
+    /// Total size of the complete frames received.
     whole_bytes: usize,
-    /// With so many since the beginning the next period begins.
+    /// Cumulative byte count at which the next period starts.
     due_bytes: usize,
 }
 
@@ -66,7 +68,7 @@ mod tests {
 
     const PERIOD: Duration = Duration::from_secs(10);
 
-    /// Gets so many bytes each second, in frames of a length.
+    /// Receives `rate` bytes per second, in frames of at least `frame_bytes`.
     struct Trickle {
         rate: usize,
         frame_bytes: usize,

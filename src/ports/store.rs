@@ -1,7 +1,7 @@
-//! The store port: ordered column families with atomic, optionally durable writes.
+//! Store port: ordered column families with atomic, optionally durable writes.
 //!
-//! Implemented by RocksDB and, for simulation, by an in-memory store that forgets on a crash what was not fsynced.
-//! Both pass the suite in `storage/conformance.rs`.
+//! Implemented by RocksDB and, for simulation, by an in-memory store that loses unsynced writes on
+//! a crash. Both pass the suite in `storage/conformance.rs`.
 
 use std::ops::ControlFlow;
 use std::path::PathBuf;
@@ -17,28 +17,27 @@ pub enum Family {
     Meta,
     /// The partition logs, by partition and index.
     Log,
-    /// Where in the log a replica's seq stands.
+    /// Maps a replica's sequence numbers to log positions.
     LogSeqs,
     /// The rows, by partition; see `wire/keys`.
     Rows,
     /// Ordered listing index, by namespace.
     Names,
-    /// Conflict ledger.
+    /// Conflict log.
     Losers,
     /// Outcomes of writes with an idempotency key, by partition.
     Idempotency,
-    /// Raft logs, votes and marks, by partition.
+    /// Raft logs, votes and markers, by partition.
     Raft,
     /// Chunks of snapshots that are not installed yet, by partition.
     Staging,
-    /// Where the chunks of objects are; see `storage/chunks`.
+    /// Locations of object chunks. See `storage/chunks`.
     Chunks,
-    /// Which rows and manifests of this node refer to which of them.
+    /// Chunk references held by this node's rows and manifests.
     References,
 }
 
 impl Family {
-    /// All of them.
     pub const ALL: [Self; 11] = [
         Self::Meta,
         Self::Log,
@@ -72,18 +71,19 @@ impl Family {
     }
 }
 
-/// When a write must be safe.
+/// Durability requirement of a write.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Durability {
-    /// Before `write` returns: it survives power loss.
+    /// The write is fsynced before `write` returns and survives power loss.
     Synced,
-    /// With the next synced write, or never if the machine stops before (it survives a crash of the process alone). What
-    /// is lost is always the end of what was written: a deferred write is there only if all before it are.
+    /// The write becomes durable with the next synced write. Until then it survives a process
+    /// crash, but may be lost if the machine fails. Only a suffix of writes can be lost: if a
+    /// deferred write survives, so do all earlier writes.
     Deferred,
 }
 
 impl Durability {
-    /// What serves both: one fsync for whoever needs it, none where nobody does.
+    /// Returns `Synced` if either side requires an fsync.
     #[must_use]
     pub fn stricter(self, other: Self) -> Self {
         match (self, other) {
@@ -93,121 +93,123 @@ impl Durability {
     }
 }
 
-/// Why the store did not do it.
+/// Error from a store operation.
 ///
-/// `Clone`, because one failed batch is reported to every set in it.
+/// Implements `Clone` because a failed batch is reported to every write set in it.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum StoreError {
-    /// The disk, or the reserve that is kept free on it, is used up. Nothing was written.
+    /// The disk is full or has reached its free space reserve. Nothing was written.
     #[error(
         "disk full: {free_bytes} bytes are free and {reserve_bytes} are reserved; free space on \
          the volume of {path} and writes will resume automatically"
     )]
     DiskFull {
-        /// Free on the volume.
+        /// Free space on the volume.
         free_bytes: u64,
-        /// Kept free by configuration.
+        /// Configured free space reserve.
         reserve_bytes: u64,
-        /// The data folder.
+        /// Data directory.
         path: PathBuf,
     },
-    /// Stored bytes are not what was written. Names the file where the engine tells it.
+    /// Stored data is corrupt. Identifies the file if the engine reports it.
     #[error(
         "corrupted data in {path}: {detail}; restore this node from a backup or re-create its region from a peer"
     )]
     Corrupted {
-        /// The data folder.
+        /// Data directory.
         path: PathBuf,
-        /// What the engine found, with the file's name.
+        /// Engine error message, including the file name.
         detail: String,
     },
-    /// A write failed half-way: whether it is there is known only after the store was reopened, which shows in
-    /// [`Store::generation`]. Call [`Store::recover`] until it succeeds, then load again what depends on the write.
+    /// A write failed partway. Its outcome is unknown until the store is reopened, which increments
+    /// [`Store::generation`]. Call [`Store::recover`] until it succeeds, then reload any state that
+    /// depends on the write.
     #[error("a write to {path} failed and its outcome is unknown: {detail}")]
     OutcomeUnknown {
-        /// The data folder.
+        /// Data directory.
         path: PathBuf,
-        /// What the engine said.
+        /// Engine error message.
         detail: String,
     },
-    /// A write failed before, and the store was not reopened yet. Nothing was written.
+    /// The store has not been reopened since an earlier write failed. Nothing was written.
     #[error(
         "the store in {path} must be reopened after a failed write ({detail}); nothing was written, try again in a second"
     )]
     Recovering {
-        /// The data folder.
+        /// Data directory.
         path: PathBuf,
-        /// What keeps it from being reopened now.
+        /// Reason that the store cannot be reopened yet.
         detail: &'static str,
     },
     /// Any other failure of the engine or the file system.
     #[error("the store in {path} failed: {detail}")]
     Engine {
-        /// The data folder.
+        /// Data directory.
         path: PathBuf,
-        /// What the engine said.
+        /// Engine error message.
         detail: String,
     },
-    /// More writes wait than the committer's queue takes. Nothing was written.
+    /// The committer's queue is full. Nothing was written.
     #[error(
         "the write queue is full: {waiting_sets} write sets totaling {waiting_bytes} bytes are \
          queued; try again later"
     )]
     Overloaded {
-        /// Write sets that wait.
+        /// Number of queued write sets.
         waiting_sets: usize,
-        /// Their bytes.
+        /// Total size of the queued write sets.
         waiting_bytes: usize,
     },
-    /// As many views are open as may be.
+    /// The limit on open views has been reached.
     #[error("the limit of {open} open store views has been reached; try again after a view is closed")]
     TooManyViews {
-        /// How many.
+        /// Number of open views.
         open: usize,
     },
-    /// A view was open for too long, or the store was reopened behind it.
+    /// The view was open for too long, or the store was reopened.
     #[error(
         "the store view has expired because it was open for too long or the store was reopened; \
          open a new view"
     )]
     ViewEnded,
-    /// The store was closed while the call was under way.
+    /// The store was closed during the call.
     #[error("the store is closed")]
     Closed,
 }
 
-/// Sees each key and value of a scan; breaks to end it.
+/// Callback invoked with each key and value of a scan. Returns `Break` to stop the scan.
 pub type Visit<'a> = &'a mut (dyn FnMut(&[u8], &[u8]) -> ControlFlow<()> + 'a);
 
-/// What a view gives of a range at once.
+/// One page of a range read from a view.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Page {
     /// Keys in byte order, with their values.
     pub entries: Vec<(Bytes, Bytes)>,
-    /// Whether the range ends with them. If not, it goes on behind the last key.
+    /// Whether this page ends the range. If not, the next page starts after the last key.
     pub is_last: bool,
 }
 
-/// A store as of one moment, for reads that take longer than one scan. All methods may block on the disk.
+/// A point-in-time view of a store, for reads that span multiple scans. All methods may block on
+/// disk I/O.
 ///
-/// What is removed meanwhile stays on the disk as long as a view is open. Stores may therefore end one on their own, and
-/// have few of them at a time: [`StoreError::ViewEnded`], [`StoreError::TooManyViews`].
+/// An open view keeps deleted data on disk. Stores may therefore expire views
+/// ([`StoreError::ViewEnded`]) and limit their number ([`StoreError::TooManyViews`]).
 pub trait StoreView: Send {
-    /// The values of the keys, in the order of these.
+    /// Returns the value of each key, in the order of `keys`.
     ///
     /// # Errors
-    /// [`StoreError::ViewEnded`], and as [`Store::get`].
+    /// Returns [`StoreError::ViewEnded`] or any error of [`Store::get`].
     fn get_all(&self, family: Family, keys: Vec<Vec<u8>>) -> Result<Vec<Option<Bytes>>, StoreError>;
 
-    /// The first of the keys `from <= key < to`: as many as have up to `bytes_max` bytes with their values, but one at least
-    /// if there is one.
+    /// Returns the first entries in `from <= key < to` whose keys and values fit in `bytes_max`.
+    /// Returns at least one entry unless the range is empty.
     ///
     /// # Errors
-    /// As [`StoreView::get_all`].
+    /// Same as [`StoreView::get_all`].
     fn page(&self, family: Family, from: &[u8], to: &[u8], bytes_max: usize) -> Result<Page, StoreError>;
 }
 
-/// Gathers a [`Page`].
+/// Builds a size-limited [`Page`].
 #[derive(Debug)]
 pub(crate) struct PageBuilder {
     page: Page,
@@ -228,10 +230,10 @@ impl PageBuilder {
         }
     }
 
-    /// Breaks when the page has no room for the key.
+    /// Adds an entry, or returns `Break` if it does not fit.
     pub(crate) fn add(&mut self, key: &[u8], value: &[u8]) -> ControlFlow<()> {
         self.bytes += key.len() + value.len();
-        // `>`: what fits exactly still does.
+        // The limit is inclusive.
         if self.bytes > self.bytes_max && !self.page.entries.is_empty() {
             self.page.is_last = false;
             return ControlFlow::Break(());
@@ -246,87 +248,96 @@ impl PageBuilder {
     }
 }
 
-/// Ordered keys and values in families.
+/// An ordered key-value store with column families.
 ///
-/// A read sees every write that returned before it began. All methods may block on the disk.
+/// A read observes every write that returned before the read started. All methods may block on disk
+/// I/O.
 pub trait Store: Send + Sync + 'static {
-    /// The value of `key`.
+    /// Returns the value of `key`.
     ///
     /// # Errors
-    /// [`StoreError::Corrupted`] and [`StoreError::Engine`].
+    /// Returns [`StoreError::Corrupted`] or [`StoreError::Engine`] if the read fails.
     fn get(&self, family: Family, key: &[u8]) -> Result<Option<Bytes>, StoreError>;
 
-    /// Visits the keys `from <= key < to` in byte order, in one consistent view, until `visit` breaks. `visit` may
-    /// use the store.
+    /// Visits the keys in `from <= key < to` in byte order, in one consistent view, until `visit`
+    /// breaks. `visit` may use the store.
     ///
     /// # Errors
-    /// As [`Store::get`].
+    /// Same as [`Store::get`].
     fn scan(&self, family: Family, from: &[u8], to: &[u8], visit: Visit<'_>) -> Result<(), StoreError>;
 
-    /// The last of the keys `from <= key < to`, with its value.
+    /// Returns the last key in `from <= key < to` and its value.
     ///
     /// # Errors
-    /// As [`Store::get`].
+    /// Same as [`Store::get`].
     fn last(&self, family: Family, from: &[u8], to: &[u8]) -> Result<Option<(Bytes, Bytes)>, StoreError>;
 
-    /// The store as it is now: every write that has returned is in the view, and none that begins later.
+    /// Opens a view that contains every completed write and no write that starts later.
     ///
     /// # Errors
-    /// [`StoreError::TooManyViews`], and as [`Store::get`].
+    /// Returns [`StoreError::TooManyViews`] or any error of [`Store::get`].
     fn view(&self) -> Result<Box<dyn StoreView>, StoreError>;
 
-    /// Applies the sets in order, all atomically.
+    /// Applies the sets in order as one atomic write.
     ///
     /// # Errors
-    /// [`StoreError::DiskFull`] when nothing was written; [`StoreError::OutcomeUnknown`] when that cannot be told.
+    /// After [`StoreError::DiskFull`], nothing was written. After [`StoreError::OutcomeUnknown`],
+    /// the write may or may not have been applied.
     fn write(&self, sets: &[WriteSet], durability: Durability) -> Result<(), StoreError>;
 
-    /// Whether writes of so many bytes would be taken now, as far as can be told without writing.
+    /// Checks whether a write of the given size would be accepted, as far as that can be determined
+    /// without writing.
     ///
     /// # Errors
-    /// Why they would not.
+    /// Returns the error that the write would fail with.
     fn check_writable(&self, _bytes: u64) -> Result<(), StoreError> {
         Ok(())
     }
 
-    /// Counts how often the store was reopened behind its users' backs after a failed write. When it changes, writes
-    /// whose outcome was unknown have become known: state derived from the store must be loaded again.
+    /// Returns the number of times the store has been reopened after a failed write. A change means
+    /// that writes with unknown outcomes have been resolved, so state derived from the store must
+    /// be reloaded.
     fn generation(&self) -> u64 {
         0
     }
 
-    /// Makes the store usable again after [`StoreError::OutcomeUnknown`], if it is not yet, and gives the
-    /// generation. Cheap when there is nothing to do. Later writes do the same by themselves.
+    /// Reopens the store after [`StoreError::OutcomeUnknown`], if necessary, and returns the
+    /// generation. Cheap if the store is healthy. Later writes also trigger recovery.
     ///
     /// # Errors
-    /// When it cannot be reopened now; nothing is lost, call again later.
+    /// Fails if the store cannot be reopened yet. No data is lost, and the call can be retried.
     fn recover(&self) -> Result<u64, StoreError> {
         Ok(self.generation())
     }
 
-    /// Where the disk is full: gives back the space that removed ranges still take, which may last for minutes. Does nothing else.
+    /// Reclaims the space of deleted ranges if the disk is full, which may take minutes. Otherwise
+    /// does nothing.
     ///
     /// # Errors
-    /// When that is not possible now; call again later.
+    /// Fails if space cannot be reclaimed yet. The call can be retried.
     fn reclaim(&self) -> Result<(), StoreError> {
         Ok(())
     }
 }
 
-/// What happened to a submitted write; called exactly once, on the committer's thread (on the submitter's where it is
-/// refused at once): it must not block.
+/// Callback for the result of a submitted write. Called exactly once, on the committer's thread, or
+/// on the submitter's thread if the write is rejected immediately. Must not block.
 pub type Completion = Box<dyn FnOnce(Result<(), StoreError>) + Send>;
 
-/// The committer: many partitions hand in write sets, all that wait share one fsync, if any of them needs it.
+/// Group commit across partitions. All queued write sets share one fsync, which is skipped if no
+/// set requires it.
 pub trait Committer: Send + Sync + 'static {
-    /// Queues `set` to be written, then calls `done`: with `Ok` after the fsync where the set is [`Durability::Synced`].
-    /// [`Durability::Deferred`] is for rows that are applied again from a log after a crash: with `Ok` they can be read, and
-    /// the next synced set makes them durable. Does not block; a full queue calls `done` with an error. Sets of one caller
-    /// take effect in the order submitted, whatever their durability.
+    /// Queues `set` and calls `done` with the result. Never blocks: if the queue is full, `done`
+    /// receives an error. Sets from one caller take effect in submission order, regardless of
+    /// durability.
+    ///
+    /// With [`Durability::Synced`], success is reported after the fsync. With
+    /// [`Durability::Deferred`], success means that the data is readable, and the next synced set
+    /// makes it durable. Use deferred writes for rows that are replayed from a log after a crash.
     fn submit(&self, set: WriteSet, durability: Durability, done: Completion);
 
-    /// The number of the batch that is being written now. None while there is none, and where nobody counts them. A disk that hangs shows in
-    /// that it stays the same.
+    /// Returns the number of the batch being written, or `None` if the committer is idle or does
+    /// not track batches. A number that stops changing indicates a hung disk.
     fn batch_under_way(&self) -> Option<u64> {
         None
     }

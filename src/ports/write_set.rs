@@ -1,4 +1,4 @@
-//! What is written to the store at once.
+//! Atomic batches of store updates.
 
 use crate::model::limits;
 use crate::ports::store::Family;
@@ -7,22 +7,14 @@ use crate::ports::store::Family;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Update<'a> {
     /// Sets a key.
-    Put {
-        /// The key.
-        key: &'a [u8],
-        /// Its new value.
-        value: &'a [u8],
-    },
-    /// Removes a key if it is there.
-    Delete {
-        /// The key.
-        key: &'a [u8],
-    },
-    /// Removes all keys `from <= key < to`; none if `from >= to`.
+    Put { key: &'a [u8], value: &'a [u8] },
+    /// Removes a key if it exists.
+    Delete { key: &'a [u8] },
+    /// Removes all keys in `from <= key < to`. Does nothing if `from >= to`.
     DeleteRange {
-        /// First key removed.
+        /// Inclusive lower bound.
         from: &'a [u8],
-        /// First key kept.
+        /// Exclusive upper bound.
         to: &'a [u8],
     },
 }
@@ -43,7 +35,8 @@ struct Operation {
     end: usize,
 }
 
-/// Updates that take effect together or not at all, in order. Kept in one buffer: a commit touches half a dozen keys.
+/// Updates applied atomically and in order. Keys and values share one buffer, since a typical
+/// commit touches about six keys.
 #[derive(Debug, Default, Clone, PartialEq, Eq)]
 pub struct WriteSet {
     operations: Vec<Operation>,
@@ -52,7 +45,6 @@ pub struct WriteSet {
 }
 
 impl WriteSet {
-    /// An empty set.
     #[must_use]
     pub fn new() -> Self {
         Self::default()
@@ -73,18 +65,20 @@ impl WriteSet {
         self.push(family, Kind::DeleteRange, from, to);
     }
 
-    /// Removes `key` also where the disk is nearly full, which refuses a plain removal: as a range ([`Self::is_trim`]).
+    /// Removes `key` with a range deletion. Unlike a point deletion, this is allowed on a nearly
+    /// full disk (see [`Self::is_trim`]).
     pub fn trim(&mut self, family: Family, key: &[u8]) {
-        // Nothing is between a key and the same with a zero byte behind it.
+        // Appending a zero byte gives the key's immediate successor.
         self.delete_range(family, key, &[key, &[0]].concat());
     }
 
-    /// Lets it through though the disk is nearly full, if it is small: what people must be able to change then.
+    /// Allows this set, if small, to be written to a nearly full disk. Intended for changes that
+    /// operators must still be able to make.
     pub fn be_urgent(&mut self) {
         self.is_urgent = true;
     }
 
-    /// Adds the updates of another set behind those of this one.
+    /// Appends the updates of `other`.
     pub fn append(&mut self, other: Self) {
         self.is_urgent |= other.is_urgent;
         let offset = self.buffer.len();
@@ -100,7 +94,7 @@ impl WriteSet {
 
     fn push(&mut self, family: Family, kind: Kind, first: &[u8], second: &[u8]) {
         if self.operations.is_empty() {
-            // What an ordinary write needs: growing step by step costs more.
+            // Preallocate for a typical write to avoid repeated reallocation.
             self.operations.reserve(8);
             self.buffer.reserve((first.len() + second.len()).max(1024));
         }
@@ -117,7 +111,7 @@ impl WriteSet {
         });
     }
 
-    /// The updates in order.
+    /// Iterates over the updates in order.
     pub fn iter(&self) -> impl Iterator<Item = (Family, Update<'_>)> {
         self.operations.iter().map(|operation| {
             let first = &self.buffer[operation.start..operation.middle];
@@ -137,21 +131,23 @@ impl WriteSet {
         })
     }
 
-    /// Whether there is nothing in it.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.operations.is_empty()
     }
 
-    /// Bytes of keys and values.
+    /// Returns the total size of all keys and values.
     #[must_use]
     pub fn size_bytes(&self) -> usize {
         self.buffer.len()
     }
 
-    /// Whether this set gives space back: it is small, and removes a range or is all about chunks and who needs them. Their store refuses new
-    /// ones itself when the disk is full, and then only removes and moves some. Such a set is let through below the disk reserve (down to
-    /// half of it); else what filled the disk could never be removed.
+    /// Returns whether this set frees space: it is small, and either deletes a range or touches
+    /// only chunks, chunk references and the conflict log. On a full disk, the chunk store rejects
+    /// new chunks itself and only removes or relocates existing chunks.
+    ///
+    /// Such a set may use up to half of the disk reserve. Otherwise a full disk could never be
+    /// cleaned up.
     #[must_use]
     pub fn is_trim(&self) -> bool {
         // A set that touches nothing but the conflict log only deletes from it.
@@ -165,14 +161,16 @@ impl WriteSet {
             && (self.removes_range() || (!self.is_empty() && self.operations.iter().all(is_cleanup)))
     }
 
-    /// How many quarters of the disk reserve it may use; most sets none. What is urgent leaves the second one to what gives space back.
+    /// Returns how many quarters of the disk reserve this set may use: two if it frees space, one
+    /// if it is small and urgent, and zero otherwise.
     #[must_use]
     pub fn reserve_quarters(&self) -> u64 {
         let is_urgent = self.is_urgent && self.size_bytes() <= limits::TRIM_BYTES_MAX;
         if self.is_trim() { 2 } else { u64::from(is_urgent) }
     }
 
-    /// Whether it removes a range, of which [`Store::reclaim`](crate::ports::store::Store::reclaim) gives the space back.
+    /// Returns whether this set deletes a range, whose space
+    /// [`Store::reclaim`](crate::ports::store::Store::reclaim) can free.
     #[must_use]
     pub fn removes_range(&self) -> bool {
         let mut kinds = self.operations.iter().map(|operation| operation.kind);

@@ -1,4 +1,5 @@
-//! Who takes part in a group, and changing that one step at a time; which steps is decided in [`crate::model::agreement::membership`].
+//! Executes individual Raft membership changes. The steps are planned in
+//! [`crate::model::agreement::membership`].
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -13,25 +14,26 @@ use crate::model::raft::RaftNodeId;
 use crate::wire::group::LedGroup;
 use crate::wire::raft::StoredMembers;
 
-/// Why the members of a group were not changed, or not as far as this node knows.
+/// Reason that a membership change failed or could not be confirmed.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ChangeError {
-    /// This node does not lead, or not any more. It may have been done all the same.
+    /// This node is not the leader, or lost leadership. The change may still have taken effect.
     #[error("this node no longer leads the partition's Raft group")]
     NotLeader,
-    /// Another change is under way: nothing was done.
+    /// Another change is in progress, so nothing was changed.
     #[error("a membership change is already in progress for the partition's Raft group")]
     UnderWay,
-    /// The group has ended, or does not take the change.
+    /// The group has stopped or rejected the change.
     #[error("{0}")]
     Refused(String),
 }
 
 impl Group {
-    /// Lets nodes learn what the group agrees on. Returns when that is agreed on, not when they have learnt.
+    /// Adds nodes as learners. Returns once the change is committed, without waiting for them to
+    /// catch up.
     ///
     /// # Errors
-    /// [`ChangeError`].
+    /// Returns [`ChangeError`] if the change cannot be confirmed.
     pub async fn learn(&self, members: impl IntoIterator<Item = MemberId> + Send) -> Result<(), ChangeError> {
         let nodes = members
             .into_iter()
@@ -39,36 +41,38 @@ impl Group {
         self.change(ChangeMembers::AddNodes(nodes.collect())).await
     }
 
-    /// Makes these, which learn or vote already, the only voters; the others go on learning. Goes through a time in which the
-    /// voters of before and these must both agree.
+    /// Replaces the voter set through joint consensus. The new voters must already be voters or
+    /// learners. Removed voters become learners.
     ///
     /// # Errors
-    /// [`ChangeError`]; it may have been done in part.
+    /// Returns [`ChangeError`] if the change cannot be confirmed. It may have been partially
+    /// applied.
     pub async fn set_voters(&self, voters: &BTreeSet<MemberId>) -> Result<(), ChangeError> {
         let voters = voters.iter().copied().map(RaftNodeId::from);
         self.change(ChangeMembers::ReplaceAllVoters(voters.collect()))
             .await
     }
 
-    /// Leaves nodes out that do not vote.
+    /// Removes learners from the group.
     ///
     /// # Errors
-    /// [`ChangeError`].
+    /// Returns [`ChangeError`] if the change cannot be confirmed.
     pub async fn forget(&self, members: &BTreeSet<MemberId>) -> Result<(), ChangeError> {
         let nodes = members.iter().copied().map(RaftNodeId::from);
         self.change(ChangeMembers::RemoveNodes(nodes.collect())).await
     }
 
-    /// Gives a node a role; one that the group does not have learns from then on.
+    /// Sets a node's role, adding the node as a learner if it is not a member.
     ///
     /// # Errors
-    /// [`ChangeError`].
+    /// Returns [`ChangeError`] if the change cannot be confirmed.
     pub async fn set_role(&self, member: MemberId, role: NodeRole) -> Result<(), ChangeError> {
         let nodes = [(RaftNodeId::from(member), role)];
         self.change(ChangeMembers::SetNodes(nodes.into())).await
     }
 
-    /// Who is in the group, by its leader; none where this node does not lead it. It may have been deposed: ask for its lease afterwards.
+    /// Returns the group's membership, or `None` if this node is not the leader. The leader may
+    /// have been deposed, so check its lease afterward.
     pub async fn led(&self) -> Option<LedGroup> {
         let state = self.raft.with_raft_state(|state| {
             let members = &state.membership_state;
@@ -92,7 +96,7 @@ impl Group {
     }
 
     async fn change(&self, change: ChangeMembers<RaftNodeId, NodeRole>) -> Result<(), ChangeError> {
-        // Who does not vote any more goes on learning: `retain`.
+        // `retain = true` keeps removed voters as learners.
         let changed = self.raft.change_membership(change, true).await;
         match changed {
             Ok(_) => Ok(()),

@@ -1,4 +1,5 @@
-//! One member whom nobody answers, or late. Its votes: it knows what others have counted on where it has given a copy up, and none stays open.
+//! Tests for a single Raft member with slow or unreachable peers. The member must respect the log
+//! position of a dropped replica when voting, and must leave no vote pending.
 
 use std::collections::BTreeSet;
 use std::ops::Range;
@@ -36,16 +37,17 @@ use crate::wire::raft::{
 };
 use crate::wire::snapshot::SnapshotId;
 
-/// Nobody else is there, nothing is applied, and whatever is asked for may be done.
+/// A stub network, state machine and vote policy. Peers are unreachable by default, applying is a
+/// no-op, and every vote is allowed.
 #[derive(Default)]
 struct Alone {
-    /// Votes that were allowed, and of which it has not heard what came of them.
+    /// Number of allowed votes whose outcome has not been reported.
     open_votes: AtomicUsize,
-    /// Requests that it has sent.
+    /// Number of requests sent.
     sent: AtomicUsize,
-    /// How long another member takes to append, if one is there after all.
+    /// A peer's append latency, or `None` if peers never respond.
     answers_after: Option<Duration>,
-    /// How far it has said that entries are agreed on, and in which way.
+    /// Commit indexes sent, each labeled with how it was delivered.
     said: Mutex<Vec<(&'static str, u64)>>,
 }
 
@@ -112,7 +114,7 @@ impl VotePolicy for Alone {
     }
 
     fn voted(&self, _: PartitionId, _: bool) {
-        // Its own it has not allowed.
+        // A member's vote for itself was not counted by `may_vote`.
         let _ = self
             .open_votes
             .fetch_update(Ordering::SeqCst, Ordering::SeqCst, |open| open.checked_sub(1));
@@ -158,7 +160,7 @@ fn parts(machine: &Machine, alone: &Arc<Alone>) -> GroupParts {
     }
 }
 
-/// What becomes of a vote that is asked for, and which last entry the voter names.
+/// Requests a vote. Returns whether it was granted and the last log ID that the voter reports.
 async fn ask(group: &Group, term: u64, last: (u64, u64)) -> (bool, Option<StoredLogId>) {
     let vote = StoredVote {
         term: Term(term),
@@ -202,22 +204,23 @@ async fn who_has_given_a_copy_up_votes_for_nobody_who_lacks_what_it_had() {
     machine.store.write(&[set], Durability::Synced).unwrap();
 
     let group = start(&machine).await;
-    // It does not begin as its region has: that was another copy.
+    // The initial membership entry is not written again, because it belonged to the dropped
+    // replica.
     let entries = RaftEntryKey::range(PARTITION, RaftIndex(0), RaftIndex::END);
     let first = machine.store.last(Family::Raft, &entries.from, &entries.to);
     assert!(first.unwrap().is_none());
     assert!(group.stand().await.is_err());
     assert_eq!(ask(&group, 4, (3, 8)).await, (false, Some(had)));
-    // Longer, and of an earlier term.
+    // The candidate's log is longer but ends in an earlier term.
     assert_eq!(ask(&group, 5, (2, 99)).await, (false, Some(had)));
-    // By openraft's own rule nobody votes right after it has followed a leader.
+    // openraft rejects votes for a while after following a leader.
     tokio::time::sleep(Duration::from_millis(VOTE_TIMEOUT_MS + 50)).await;
     assert_eq!(ask(&group, 6, (3, 8)).await, (false, Some(had)));
     assert!(ask(&group, 7, (3, 9)).await.0);
     assert!(group.stop().await);
 }
 
-/// What openraft has a leader send: these entries, and how far entries are agreed on.
+/// Builds a leader's append request with the given entries and commit index.
 fn append(indexes: Range<u64>, committed: Option<u64>) -> AppendEntriesRequest<GroupTypes> {
     AppendEntriesRequest {
         vote: Vote::new_committed(1, node("n4")),
@@ -227,7 +230,7 @@ fn append(indexes: Range<u64>, committed: Option<u64>) -> AppendEntriesRequest<G
     }
 }
 
-/// Seed 2248 of three nodes.
+/// Regression test for seed 2248 of the three-node simulation.
 #[tokio::test]
 async fn a_former_leader_sends_nothing_on_the_streams_that_openraft_keeps() {
     let machine = Machine::in_memory(&MemoryStore::new());
@@ -236,7 +239,7 @@ async fn a_former_leader_sends_nothing_on_the_streams_that_openraft_keeps() {
     log.save_vote(&vote).await.unwrap();
     let mut peers = parts(&machine, &alone).peers(&Arc::default(), &log);
     let mut stream = peers.new_client(node("n2"), &NodeRole::default()).await;
-    // Without the later vote the second would be sent, too.
+    // Only the newer vote prevents the second request from being sent.
     for _ in 0..2 {
         let option = RPCOption::new(Duration::from_secs(1));
         assert!(stream.append_entries(append(0..0, None), option).await.is_err());
@@ -245,7 +248,7 @@ async fn a_former_leader_sends_nothing_on_the_streams_that_openraft_keeps() {
     }
 }
 
-/// The way to a member that takes half a minute for all that it is asked.
+/// Returns a client for a member that takes 30 seconds to respond to each request.
 async fn slow_member() -> (RaftPeer, Arc<Alone>) {
     let machine = Machine::in_memory(&MemoryStore::new());
     let log = log_on(PARTITION, &machine.store, &machine.committer);
@@ -265,10 +268,10 @@ async fn a_member_hears_apart_and_once_what_was_agreed_on_unless_it_gets_these_e
         (2..3, Some(1), Some(("separate", 1))),
         (3..3, Some(2), Some(("separate", 2))),
         (3..4, Some(2), None),
-        // It has fallen behind.
+        // The follower has fallen behind.
         (4..4, Some(6), Some(("separate", 3))),
         (4..7, Some(6), Some(("inline", 6))),
-        // It has asked to hear it again.
+        // The follower has requested the commit index again.
         (7..7, Some(6), Some(("separate", 6))),
     ] {
         let answer = stream.append_entries(append(indexes, committed), RPCOption::new(Duration::ZERO));
@@ -277,7 +280,7 @@ async fn a_member_hears_apart_and_once_what_was_agreed_on_unless_it_gets_these_e
     }
 }
 
-/// Sent again and again, large entries filled a slow link for good.
+/// Regression test: retransmitting large entries permanently saturated a slow link.
 #[tokio::test]
 async fn entries_are_waited_for_however_slow_the_link_is_and_heartbeats_are_not() {
     let (mut stream, _) = slow_member().await;
@@ -287,7 +290,7 @@ async fn entries_are_waited_for_however_slow_the_link_is_and_heartbeats_are_not(
     }
 }
 
-/// Seed 1967 of three nodes.
+/// Regression test for seed 1967 of the three-node simulation.
 #[tokio::test]
 async fn a_snapshot_that_openraft_has_not_heard_of_is_taken_when_it_comes_again() {
     let machine = Machine::in_memory(&MemoryStore::new());
@@ -301,7 +304,7 @@ async fn a_snapshot_that_openraft_has_not_heard_of_is_taken_when_it_comes_again(
         members_from: Some(id(3, 50).into()),
         members,
     };
-    // It is in its place, and its sender has gone.
+    // The snapshot data is installed, but the sender disappeared before openraft was notified.
     let mut set = WriteSet::new();
     set.put(Family::Raft, &raft::applied(PARTITION), &encode_applied(&applied));
     machine.store.write(&[set], Durability::Synced).unwrap();
@@ -334,11 +337,11 @@ async fn a_group_in_which_nothing_happens_wakes_nobody() {
     let group = start(&machine).await;
     let wake_ups = || tokio::runtime::Handle::current().metrics().worker_park_count(0);
     let before = wake_ups();
-    // Whenever nothing else is to be done the clock jumps to the next timer.
+    // The paused clock jumps to the next timer whenever the runtime is idle.
     tokio::time::pause();
     tokio::time::sleep(Duration::from_secs(600)).await;
     tokio::time::resume();
-    // The runtime looks at so long a timer a few times.
+    // The runtime itself wakes up a few times for such a long timer.
     let wake_ups = wake_ups() - before;
     assert!(wake_ups < 50, "{wake_ups} wakeups in ten minutes");
     assert!(group.stop().await);

@@ -1,4 +1,5 @@
-//! One partition's group as this node takes part in it: openraft without its timers, which are ours (decision 0018).
+//! The local member of a partition's Raft group. Wraps openraft and replaces its timers with
+//! Atoll's (decision 0018).
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -29,44 +30,48 @@ use crate::wire::group::{Appended, CommittedUpto, GroupAnswer, GroupRequest, Pro
 use crate::wire::raft::{StoredApplied, StoredEntry, StoredLogId, StoredVote};
 use crate::wire::snapshot::SnapshotId;
 
-/// Openraft has a task in each group that wakes up about as often as it would send heartbeats, also where it sends none. It also bounds by
-/// this how long a member may take to append; `network.rs` does that instead.
+/// Very long, because openraft wakes a task per group at about this interval even with heartbeats
+/// disabled. Openraft also uses it as the append timeout, which `network.rs` enforces instead.
 const HEARTBEAT_INTERVAL_MS: u64 = 24 * 60 * 60 * 1000;
-/// How long a candidate waits for a vote, and a voter that has heard from a leader refuses others by openraft's own rule. Ours,
-/// which count, are longer ([`crate::model::agreement::votes`]); but a leader that hands over waits so long.
+/// Time that a candidate waits for a vote. Openraft also rejects candidates for this long after
+/// contact with a leader.
+///
+/// The timeouts in [`crate::model::agreement::votes`] are longer and normally take precedence, but
+/// a leadership transfer has to wait for this timeout.
 pub const VOTE_TIMEOUT_MS: u64 = 400;
-/// Entries in one message; its bytes are bounded apart.
+/// Maximum number of entries per append request. The byte size is limited separately.
 const APPEND_ENTRIES_MAX: u64 = 256;
 
-/// What a group stands on.
+/// Dependencies and settings for starting a Raft group.
 pub struct GroupParts {
-    /// Which partition.
     pub partition: PartitionId,
-    /// This node.
+    /// This node's member ID.
     pub own: MemberId,
-    /// Who takes part, where the group has stored nothing yet: the same on all of them. Nobody, where this node is to hear of
-    /// the group from its leader, as it is where it has given a copy up.
+    /// Membership to use if the group has no stored state. Must be identical on all initial
+    /// members. Empty if this node is to be added by the leader, for example after dropping its
+    /// replica.
     pub initial_members: BTreeSet<MemberId>,
-    /// Where its log is.
+    /// Store that holds the Raft log.
     pub store: Arc<dyn Store>,
-    /// The one writer.
+    /// The store's single writer.
     pub committer: Arc<dyn Committer>,
-    /// Where work runs that may wait for the disk.
+    /// Executor for blocking disk I/O.
     pub blocking: BlockingWork,
-    /// Where the names of snapshots come from.
+    /// Source of snapshot IDs.
     pub entropy: Arc<dyn Entropy>,
-    /// The way to the others.
+    /// Transport to the other members.
     pub network: Arc<dyn GroupNetwork>,
-    /// What is agreed on goes there.
+    /// State machine that applies committed entries.
     pub machine: Arc<dyn GroupMachine>,
-    /// Who knows what this node has promised.
+    /// Restricts voting based on the leases that this node has granted.
     pub policy: Arc<dyn VotePolicy>,
-    /// Entries that stay in the log after they were applied, and as many again before it is cut.
+    /// Number of applied entries retained in the log. The log is truncated when it reaches twice
+    /// this number.
     pub entries_kept: u64,
 }
 
 impl GroupParts {
-    /// The way to the other members, and a note of what they were told.
+    /// Creates the openraft network adapter, which records the commit indexes it sends in `told`.
     pub(super) fn peers(&self, told: &Arc<CommittedTold>, log: &GroupLog) -> RaftPeers {
         RaftPeers {
             partition: self.partition,
@@ -86,17 +91,15 @@ impl GroupParts {
     }
 }
 
-/// Why a group does not start, or has ended. It may be started anew.
+/// Reason that a group failed to start or has stopped. The group can be restarted.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("the Raft group of partition {partition} failed: {why}")]
 pub struct GroupFailure {
-    /// Which.
     pub partition: PartitionId,
-    /// Why.
     pub why: String,
 }
 
-/// A member of a group. Cheap to clone.
+/// Handle to the local member of a Raft group. Cheap to clone.
 #[derive(Clone)]
 pub struct Group {
     pub(super) partition: PartitionId,
@@ -107,7 +110,8 @@ pub struct Group {
     machine: Arc<dyn GroupMachine>,
     told: Arc<CommittedTold>,
     sizes: EntrySizes,
-    /// The last entry of copies that this node has given up: others may have counted on it.
+    /// Last log ID of the replicas that this node has dropped. Entries up to it may have counted
+    /// toward a quorum.
     pub(super) had: Option<LogId>,
 }
 
@@ -117,7 +121,8 @@ impl std::fmt::Debug for Group {
     }
 }
 
-/// Not validated by openraft, which wants elections to take longer than heartbeats: it makes neither here.
+/// Builds the openraft configuration. Skips validation, which requires the election timeout to
+/// exceed the heartbeat interval, because both timers are disabled.
 fn config(entries_kept: u64) -> Config {
     Config {
         enable_tick: false,
@@ -127,7 +132,7 @@ fn config(entries_kept: u64) -> Config {
         election_timeout_min: VOTE_TIMEOUT_MS,
         election_timeout_max: VOTE_TIMEOUT_MS + 1,
         max_payload_entries: APPEND_ENTRIES_MAX,
-        // A snapshot is a mark: it lets the log be cut behind it.
+        // A snapshot is only a marker up to which the log can be truncated.
         snapshot_policy: SnapshotPolicy::LogsSinceLast(entries_kept),
         max_in_snapshot_log_to_keep: entries_kept,
         ..Config::default()
@@ -135,10 +140,11 @@ fn config(entries_kept: u64) -> Config {
 }
 
 impl Group {
-    /// Starts this node's member from what is stored. Where nothing is, the initial members are written first.
+    /// Starts the local member from stored state. If there is no stored state, writes the initial
+    /// membership first.
     ///
     /// # Errors
-    /// [`GroupFailure`].
+    /// Returns [`GroupFailure`] if the stored state is inaccessible or inconsistent.
     pub async fn start(parts: GroupParts) -> Result<Self, GroupFailure> {
         let partition = parts.partition;
         let failed = |why: &dyn std::error::Error| GroupFailure {
@@ -160,7 +166,7 @@ impl Group {
                 .map_err(|error| failed(&error))?;
         }
         let state = log.get_log_state().await.map_err(|error| failed(&error))?;
-        // Openraft would not notice.
+        // Openraft does not detect this gap.
         if state.last_purged_log_id.map(|id| id.index) > applied.last.map(|id| id.index.0) {
             let why = "entries between the last applied entry and the start of the log are lost; \
                  remove the node and add it again";
@@ -202,69 +208,71 @@ impl Group {
         })
     }
 
-    /// Which partition's.
     #[must_use]
     pub fn partition(&self) -> PartitionId {
         self.partition
     }
 
-    /// Proposes. What becomes of it the log shows, and no answer: nobody waits for one. False when the group has ended.
+    /// Submits a proposal without waiting for the outcome, which is observed through the log.
+    /// Returns `false` if the group has stopped.
     #[must_use]
     pub fn propose(&self, proposal: &Proposal) -> bool {
         let written = self.raft.client_write_ff(EncodedProposal(proposal.encode()));
-        // It goes into a queue without bound; only a group that has ended is waited for, to hear why.
+        // The queue is unbounded. The future is only pending if the group has stopped, while it
+        // waits for the cause.
         matches!(written.now_or_never(), Some(Ok(_)))
     }
 
-    /// Asks a majority whether this node still leads: the entry that must be applied for a read that began before.
+    /// Confirms leadership with a quorum. Returns the index that must be applied before serving a
+    /// read that started before this call.
     ///
     /// # Errors
-    /// [`NoAnswer`] when it does not, or no majority has answered.
+    /// Returns [`NoAnswer`] if this node is not the leader or no quorum responds.
     pub async fn read_index(&self) -> Result<RaftIndex, NoAnswer> {
         let read = self.raft.get_read_log_id().await;
         let (read, _) = read.map_err(|error| NoAnswer(error.to_string()))?;
         Ok(RaftIndex(read.map_or(0, |id| id.index)))
     }
 
-    /// The last entry of which this member has told others that it was agreed on: they may have applied it before this one has,
-    /// and have shown it.
+    /// Returns the highest commit index sent to other members. They may have applied that entry and
+    /// exposed it to clients before this member has.
     #[must_use]
     pub fn told_committed(&self) -> RaftIndex {
         self.told.last()
     }
 
-    /// Whether another member has all entries but the last few, as far as this leader knows.
+    /// Returns whether the leader has replicated all but the last few entries to `member`.
     #[must_use]
     pub fn is_abreast(&self, member: MemberId) -> bool {
         let last = self.raft.data_metrics().borrow().last_log;
         let last = last.map_or(0, |id| id.index);
-        // So many are sent in one message.
+        // Allow a lag of one append request.
         self.has(member, RaftIndex(last.saturating_sub(APPEND_ENTRIES_MAX)))
     }
 
-    /// Whether another member has an entry and all before it, as far as this leader knows.
+    /// Returns whether the leader has confirmation that `member` has all entries through `index`.
     #[must_use]
     pub fn has(&self, member: MemberId, index: RaftIndex) -> bool {
         let metrics = self.raft.data_metrics().borrow().clone();
         let replication = metrics.replication.unwrap_or_default();
         let last = replication.get(&RaftNodeId::from(member)).copied().flatten();
-        // `>=`: the last one itself, too.
         last.is_some_and(|last| last.index >= index.0)
     }
 
-    /// The members that may not have heard of the last that was agreed on: openraft does not repeat that, and tells it with the next
-    /// entry, which may never come.
+    /// Returns the members that may have missed the latest commit index. Openraft only resends it
+    /// with the next entry, which may never come.
     #[must_use]
     pub fn unheard(&self) -> BTreeSet<MemberId> {
         self.told.unheard()
     }
 
-    /// Whether a member has taken what it was told by [`GroupNetwork::tell`]: how far was agreed on.
+    /// Records whether `member` accepted a commit index sent with [`GroupNetwork::tell`].
     pub fn was_told(&self, member: MemberId, upto: RaftIndex, has_taken: bool) {
         self.told.answered(member, Some(upto.0), has_taken);
     }
 
-    /// The leader tells this member how far was agreed on. Whether it has taken that: it has the entry, and nobody else leads later.
+    /// Handles a commit index notification from the leader. Returns whether it was accepted, which
+    /// requires that this member has the entry and has seen no newer leader.
     pub async fn hear(&self, committed: CommittedUpto) -> bool {
         let upto = Some(committed.upto);
         let request = GroupRequest::Append {
@@ -279,8 +287,10 @@ impl Group {
         )
     }
 
-    /// How far this member has applied its entries, if it has more. How far they are agreed on is not stored: a member that
-    /// starts again knows of what it has applied only, and is told of no more before the leader has something new.
+    /// Returns the last applied index if the log contains later entries.
+    ///
+    /// The commit index is not persisted. A restarted member resumes from its applied index and
+    /// receives no update until the leader appends a new entry.
     #[must_use]
     pub fn applied_of_more(&self) -> Option<RaftIndex> {
         let metrics = self.raft.data_metrics().borrow().clone();
@@ -289,14 +299,15 @@ impl Group {
         (last > applied).then_some(RaftIndex(applied))
     }
 
-    /// Tells all members again how far entries are agreed on, where this one leads.
+    /// Resends the commit index to all members if this node is the leader.
     pub async fn tell_again(&self) {
-        // An error means that the group has ended.
+        // Fails only if the group has stopped.
         let _ = self.raft.trigger().heartbeat().await;
     }
 
-    /// Lets the log go up to what is applied here, however little is left: it holds the rows of another region, which are many. Who lacks
-    /// them is sent the whole partition.
+    /// Purges all applied entries, ignoring the retention setting. Used when the log holds a large
+    /// volume of rows from another region. Members that are missing the purged entries receive a
+    /// snapshot.
     pub async fn cut_log(&self) {
         self.cut_log_through(u64::MAX).await;
     }
@@ -324,7 +335,8 @@ impl Group {
         let Some(applied) = self.raft.data_metrics().borrow().last_applied else {
             return;
         };
-        // Errors mean that the group has ended. Up to the mark that the first makes the second may cut.
+        // Errors mean that the group has stopped. The log can only be purged up to the snapshot
+        // marker, so create that first.
         let _ = self.raft.trigger().snapshot().await;
         let marked = Duration::from_secs(5);
         let is_marked = |metrics: &RaftMetrics<RaftNodeId, NodeRole>| metrics.snapshot >= Some(applied);
@@ -336,11 +348,12 @@ impl Group {
         let _ = self.raft.trigger().purge_log(applied.index.min(index)).await;
     }
 
-    /// Stands for election. Must have been allowed by [`VotePolicy::may_vote`]; when this fails, [`VotePolicy::voted`] must hear of
-    /// it, since no vote is stored.
+    /// Starts an election. [`VotePolicy::may_vote`] must have allowed it. On failure no vote is
+    /// stored, so the caller must notify [`VotePolicy::voted`].
     ///
     /// # Errors
-    /// [`GroupFailure`] when the group has ended, or when this member leads: openraft lets no leader stand.
+    /// Returns [`GroupFailure`] if the group has stopped, the log may be missing acknowledged
+    /// entries, or this member is the leader, which openraft does not allow to campaign.
     pub async fn stand(&self) -> Result<(), GroupFailure> {
         let failed = |why: String| GroupFailure {
             partition: self.partition,
@@ -354,7 +367,7 @@ impl Group {
         }
         let stood = self.raft.trigger().elect().await;
         stood.map_err(|error| failed(error.to_string()))?;
-        // Asked behind it in the same queue.
+        // This query is queued behind the election trigger.
         let vote = self.raft.with_raft_state(|state| *state.vote_ref()).await;
         let vote = vote.map_err(|error| failed(error.to_string()))?;
         match epoch_of(&vote) {
@@ -365,21 +378,24 @@ impl Group {
         }
     }
 
-    /// Gives the lead up, by a vote in the next term for another member, which has not asked for it: whoever can is elected then, be
-    /// it this one again. For a leader that nobody is bound to any more, whom openraft does not let stand. Whether it did.
+    /// Steps down by casting an unsolicited vote for `next` in the next term. Any eligible member,
+    /// including this node, can then be elected. Returns whether the vote was granted.
+    ///
+    /// Used by a leader that no longer holds any leases, because openraft does not allow a leader
+    /// to campaign.
     pub async fn step_down(&self, next: MemberId) -> bool {
         let term = self.status().term;
         let vote = Vote::new(term + 1, RaftNodeId::from(next));
-        // Not the other's log: greater than any of this one's, so that only the vote counts.
+        // Use a synthetic log ID above every local entry, so that the log comparison always passes.
         let last = LogId::new(CommittedLeaderId::new(term, RaftNodeId::from(self.own)), u64::MAX);
         let voted = self.vote(VoteRequest::new(vote, Some(last))).await;
         matches!(voted, Ok(GroupAnswer::Voted { is_granted: true, .. }))
     }
 
-    /// Answers a message of openraft's on another member.
+    /// Handles a Raft RPC from another member.
     ///
     /// # Errors
-    /// [`NoAnswer`].
+    /// Returns [`NoAnswer`] if the request fails or is not a Raft RPC.
     pub async fn answer(&self, request: GroupRequest) -> Result<GroupAnswer, NoAnswer> {
         match request {
             GroupRequest::Append {
@@ -391,7 +407,8 @@ impl Group {
             GroupRequest::Vote { vote, last } => {
                 let rpc = VoteRequest::new(Vote::from(vote), last.map(LogId::from));
                 let group = self.clone();
-                // To its end even if nobody waits for the answer: what comes of an allowed vote must be recorded.
+                // Run to completion even if the caller cancels, because the outcome of an allowed
+                // vote must be recorded.
                 let voted = tokio::spawn(async move { group.vote(rpc).await });
                 voted
                     .await
@@ -458,7 +475,7 @@ impl Group {
         Ok(GroupAnswer::Appended(appended))
     }
 
-    /// Puts a snapshot that is staged into the place of what this member has.
+    /// Replaces the local replica with a staged snapshot.
     async fn install(
         &self,
         id: SnapshotId,
@@ -482,7 +499,7 @@ impl Group {
             epoch_of(&rpc.vote).ok_or_else(|| NoAnswer("the vote request has no candidate".to_owned()))?;
         let longer_log = self.longer_log_than(rpc.last_log_id);
         if longer_log.is_some() || !self.policy.may_vote(self.partition, candidate) {
-            // With what this node has voted for, so that the candidate does not go on below it.
+            // Include the local vote so that the candidate does not retry with a lower term.
             return Ok(GroupAnswer::Voted {
                 vote: self.raft.server_metrics().borrow().vote.into(),
                 is_granted: false,
@@ -505,14 +522,15 @@ impl Group {
             is_granted: answer.vote_granted,
             last: answer.last_log_id.map(Into::into),
             voter: self.own,
-            // Read after the vote was asked for: from then on it counts as given.
+            // Read the floor after processing the request, since the vote counts as granted from
+            // that point.
             floor: self.policy.floor(),
         })
     }
 
-    /// Ends this node's part in the group. Whether it has ended; it is waited for no longer than some seconds.
+    /// Shuts down the local member. Returns whether it stopped within five seconds.
     pub async fn stop(&self) -> bool {
-        // An error of openraft's means that it has ended before.
+        // An openraft error means that the member had already stopped.
         let ended = tokio::time::timeout(Duration::from_secs(5), self.raft.shutdown()).await;
         ended.is_ok()
     }

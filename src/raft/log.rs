@@ -1,21 +1,23 @@
-//! The raft log of one partition's group, with its vote and its purge mark, over the store port.
+//! Stores a partition's Raft log, vote and purge marker through the store port.
 //!
-//! What holds, and what openraft 0.9.25 relies on:
-//! - Every call returns when its write has ended, and openraft makes one call after the other: a group's writes take effect
-//!   in that order, and share fsyncs with those of all other groups.
-//! - Entries and votes are synced. Truncations and purges are not, since nobody is told of them: the next entry or vote,
-//!   which may rest on them, carries them (what a crash leaves is a prefix). One that was lost is made again: by the leader
-//!   that the entries conflict with, and by openraft, whose entries up to what is applied may go at any time.
-//! - An entry is readable when it is written, not before; `append` returns then. So what `append` has returned for can be
-//!   read, as openraft asks. It costs no time: openraft waits for the fsync right after that call, before anything else.
-//! - In memory are only the last entries of which the committer has said that they are written ([`super::recent`]): after a write
-//!   of unknown outcome there is nothing to forget. Openraft ends the group after any error, of whatever kind; it may begin again,
-//!   with a log that remembers nothing, only when nothing that it has submitted is under way any more.
-//! - Tasks of openraft that send entries may outlive the leadership, or the members, that they were started for, while the log is cut
-//!   or written anew: what they read then is no part of the log that they speak for ([`GroupLogReader::sendable`]).
+//! Guarantees that openraft 0.9.25 relies on:
+//! - Each call returns after its write completes, and openraft makes calls sequentially. A group's
+//!   writes therefore take effect in order, while sharing fsyncs with all other groups.
+//! - Entries and votes are synced. Truncations and purges are not, because they are never
+//!   acknowledged. A crash preserves a prefix of the writes, so the next entry or vote makes them
+//!   durable. A lost truncation is repeated by the leader that the entries conflict with. A lost
+//!   purge is repeated by openraft, which may purge applied entries at any time.
+//! - An entry is readable only once it is written, so `append` waits for the write, as openraft
+//!   requires. This adds no latency, because openraft waits for the fsync right after the call
+//!   anyway.
+//! - Only entries confirmed by the committer are cached ([`super::recent`]), so a write with an
+//!   unknown outcome needs no invalidation. Openraft stops the group after any error. The group may
+//!   restart, with an empty cache, only once none of its writes are in flight.
+//! - Openraft's replication tasks can outlive the leadership or membership that started them. If
+//!   the log is concurrently truncated or overwritten, the entries they read must not be sent
+//!   ([`GroupLogReader::sendable`]).
 //!
-//! How far the committed entries are applied is not stored here: the rows know, and a mark beside them would be
-//! lost or kept with them.
+//! The applied index is not stored here. It is written atomically with the rows.
 
 use std::collections::BTreeSet;
 use std::fmt::Debug;
@@ -47,13 +49,12 @@ use crate::wire::raft::{
     encode_entry, encode_log_id, encode_stamp, encode_vote,
 };
 
-/// Why something of a group could not be read.
+/// Error from reading a group's stored state.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 enum ReadError {
-    /// The store did not give it.
     #[error(transparent)]
     Store(#[from] StoreError),
-    /// It is not what was written.
+    /// The stored data is corrupt.
     #[error(transparent)]
     Decode(#[from] DecodeError),
 }
@@ -65,21 +66,22 @@ pub struct GroupLogReader {
     store: Arc<dyn Store>,
     blocking: BlockingWork,
     recent: RecentEntries,
-    /// That of the moment when this reader was made.
+    /// The candidacy that was current when this reader was created.
     candidacy: Candidacy,
 }
 
-/// The time for which this node keeps to one candidate or leader. What a leader has begun outlives it in openraft, and must look at this.
+/// A period during which this node supports one candidate or leader. Openraft tasks can outlive the
+/// leadership that started them, so they must check whether it has ended.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Candidacy {
-    /// How often this node has voted for another candidate than before.
+    /// Number of times that this node's vote has moved to a different candidate or term.
     changes: Arc<AtomicU64>,
-    /// The same when it began.
+    /// Value of `changes` at the start of this candidacy.
     number: u64,
 }
 
 impl Candidacy {
-    /// The one that holds now.
+    /// Returns the current candidacy.
     pub(super) fn current(&self) -> Self {
         Self {
             changes: Arc::clone(&self.changes),
@@ -93,8 +95,8 @@ impl Candidacy {
 }
 
 impl GroupLogReader {
-    /// The entries from `first` up to, not including, `end`: all, or the first few that have up to `bytes_max` bytes
-    /// together, but one at least.
+    /// Reads the entries in `first..end`, stopping before `bytes_max` is exceeded. The first entry
+    /// is included regardless of its size.
     fn entries(&self, first: RaftIndex, end: RaftIndex, bytes_max: usize) -> Result<Vec<Entry>, ReadError> {
         let range = RaftEntryKey::range(self.partition, first, end);
         let (mut entries, mut bytes) = (Vec::new(), 0);
@@ -102,7 +104,7 @@ impl GroupLogReader {
         self.store
             .scan(Family::Raft, &range.from, &range.to, &mut |key, value| {
                 bytes += value.len();
-                // `>`: what fits exactly still does.
+                // The limit is inclusive.
                 if !entries.is_empty() && bytes > bytes_max {
                     return ControlFlow::Break(());
                 }
@@ -120,10 +122,12 @@ impl GroupLogReader {
         damage.map_or(Ok(entries), |error| Err(error.into()))
     }
 
-    /// Of entries that were read from `start` on, what may be sent to a follower that has what comes before. Nothing when they do not
-    /// begin there, since the log was cut meanwhile: the follower would have a gap. And nothing when this node has voted for
-    /// another one since this reader was made: what comes before may be something else now. Openraft makes a message without entries
-    /// of nothing.
+    /// Returns `entries` if they are safe to send to a follower that has everything before `start`.
+    /// Otherwise returns an empty list, which openraft sends as an empty append.
+    ///
+    /// Entries that do not start at `start`, because of a concurrent purge, would leave a gap in
+    /// the follower's log. If the vote has changed since this reader was created, the preceding
+    /// entries may have been replaced.
     fn sendable(&self, start: u64, entries: Vec<Entry>) -> Vec<Entry> {
         let is_next = entries.first().is_some_and(|entry| entry.log_id.index == start);
         if is_next && !self.candidacy.is_over() {
@@ -154,8 +158,9 @@ impl GroupLogReader {
 }
 
 impl RaftLogReader<GroupTypes> for GroupLogReader {
-    /// All entries of the range: openraft takes fewer for a hole. It asks for what it has just written, which is in memory
-    /// (here, or in the store's), and at its start for 64 at a time.
+    /// Returns the whole range, because openraft treats a short read as a gap. Openraft only
+    /// requests recently written entries, which are in the cache or in the store's memory, and
+    /// batches of 64 at startup.
     async fn try_get_log_entries<R: RangeBounds<u64> + Clone + Debug + OptionalSend>(
         &mut self,
         range: R,
@@ -167,8 +172,8 @@ impl RaftLogReader<GroupTypes> for GroupLogReader {
         self.entries(first, end, usize::MAX).map_err(read_logs)
     }
 
-    /// What goes into one message to a follower. It may have been written long ago: whoever is on the same thread must
-    /// not wait for the disk.
+    /// Returns the entries for one append request. Old entries may need disk I/O, so cache misses
+    /// run on the blocking pool.
     async fn limited_get_log_entries(&mut self, start: u64, end: u64) -> Result<Vec<Entry>, StorageError> {
         if let Some(entries) = self.recent.read(start, end, limits::RAFT_READ_BYTES_MAX) {
             return Ok(self.sendable(start, entries));
@@ -178,26 +183,26 @@ impl RaftLogReader<GroupTypes> for GroupLogReader {
             .blocking
             .run(move || reader.entries(RaftIndex(start), RaftIndex(end), limits::RAFT_READ_BYTES_MAX));
         match read.await {
-            // Looked at afterwards: what was voted for later was written later.
+            // Check after reading: the vote always changes before any entry is overwritten.
             Ok(entries) => Ok(self.sendable(start, entries.map_err(read_logs)?)),
             Err(error) => Err(StorageIoError::read_logs(AnyError::new(&error)).into()),
         }
     }
 }
 
-/// A group's log, vote and purge mark.
+/// A group's log, vote and purge marker.
 pub struct GroupLog {
     reader: GroupLogReader,
     committer: Arc<dyn Committer>,
-    /// Who must know of votes, and for whom this node's own votes are.
+    /// The local member ID and the policy to notify of votes.
     policy: Option<(MemberId, Arc<dyn VotePolicy>)>,
-    /// Whom the last vote was for.
+    /// Candidate of the most recent vote.
     candidate: Option<Epoch>,
     pub(super) sizes: EntrySizes,
 }
 
 impl GroupLog {
-    /// That of a partition, as the store has it.
+    /// Opens the stored log of `partition`.
     #[must_use]
     pub fn new(
         partition: PartitionId,
@@ -225,18 +230,18 @@ impl GroupLog {
         self.reader.candidacy.current()
     }
 
-    /// Tells of each vote.
+    /// Reports every vote to `policy`.
     #[must_use]
     pub fn with_policy(self, own: MemberId, policy: Arc<dyn VotePolicy>) -> Self {
         let policy = Some((own, policy));
         Self { policy, ..self }
     }
 
-    /// Writes what a group begins with: who takes part, as entry 0. All members write the same, so that nobody has to be
-    /// elected to say so. Where anything is stored already, nothing is written.
+    /// Writes the initial membership as entry 0, unless a log or vote already exists. All members
+    /// write an identical entry, so no election is needed.
     ///
     /// # Errors
-    /// What the store says.
+    /// Fails if the store cannot be read or written.
     pub(super) async fn initialize(&mut self, members: &BTreeSet<MemberId>) -> Result<(), StorageError> {
         let last = self.get_log_state().await?.last_log_id;
         if last.is_some() || self.read_vote().await?.is_some() {
@@ -261,7 +266,8 @@ impl GroupLog {
         self.write(set, Durability::Synced).await.map_err(write_logs)
     }
 
-    /// Before a vote is stored: what must go with it.
+    /// Notifies the policy before a vote is stored. If this node won the election, adds any new
+    /// closed timestamp floor to `set` and returns it.
     fn about_to_vote(&self, vote: &Vote, set: &mut WriteSet) -> Option<Hlc> {
         let (own, policy) = self.policy.as_ref()?;
         let epoch = epoch_of(vote)?;
@@ -321,7 +327,7 @@ impl RaftLogStorage<GroupTypes> for GroupLog {
         let last_entry = self.reader.last_entry().map_err(read_logs)?;
         Ok(LogState {
             last_purged_log_id,
-            // A snapshot's purge may go beyond all entries.
+            // The purge after a snapshot may have removed every entry.
             last_log_id: last_entry.or(last_purged_log_id),
         })
     }
@@ -334,7 +340,7 @@ impl RaftLogStorage<GroupTypes> for GroupLog {
     }
 
     async fn save_vote(&mut self, vote: &Vote) -> Result<(), StorageError> {
-        // Before anything that follows from it is written.
+        // Invalidate existing readers before writing anything under the new vote.
         let candidate = epoch_of(vote);
         if self.candidate != candidate {
             self.candidate = candidate;
@@ -354,7 +360,7 @@ impl RaftLogStorage<GroupTypes> for GroupLog {
     async fn read_vote(&mut self) -> Result<Option<Vote>, StorageError> {
         let vote = self.reader.vote();
         let vote = vote.map_err(|error| StorageIoError::read_vote(AnyError::new(&error)))?;
-        // A leader that was restarted goes on.
+        // A restarted leader continues its candidacy.
         self.candidate = self.candidate.or_else(|| epoch_of(vote.as_ref()?));
         Ok(vote)
     }
@@ -391,7 +397,7 @@ impl RaftLogStorage<GroupTypes> for GroupLog {
         Ok(())
     }
 
-    /// Removes the entries from `since` on.
+    /// Removes the entries from `since` onward.
     async fn truncate(&mut self, since: LogId) -> Result<(), StorageError> {
         self.reader.recent.truncate(since.index);
         let range = RaftEntryKey::range(self.reader.partition, RaftIndex(since.index), RaftIndex::END);
@@ -400,16 +406,18 @@ impl RaftLogStorage<GroupTypes> for GroupLog {
         self.write(set, Durability::Deferred).await.map_err(write_logs)
     }
 
-    /// Removes the entries up to `upto`, which it remembers. It counts as a trim, so that a full disk does not refuse it.
+    /// Removes the entries through `upto` and stores the purge marker. The write counts as a trim,
+    /// so it is allowed on a full disk.
     async fn purge(&mut self, upto: LogId) -> Result<(), StorageError> {
         let purged = self.reader.purged().map_err(read_logs)?;
-        // `>=`: again up to the same entry is nothing new, and the mark never moves back.
+        // Repeating a purge is a no-op, and the marker never moves backward.
         if purged.is_some_and(|purged| purged.index >= upto.index) {
             return Ok(());
         }
         self.reader.recent.purge(upto.index);
         self.sizes.purge(upto.index);
-        // From the last mark on: RocksDB would keep each pair of ranges that overlap.
+        // Start at the previous marker, because RocksDB keeps a fragment for each pair of
+        // overlapping range tombstones.
         let first = purged.map_or(0, |purged| purged.index + 1);
         let range = RaftEntryKey::range(self.reader.partition, RaftIndex(first), RaftIndex(upto.index + 1));
         let mut set = WriteSet::new();
@@ -420,7 +428,7 @@ impl RaftLogStorage<GroupTypes> for GroupLog {
     }
 }
 
-/// An entry, if it is the one that its key names.
+/// Decodes an entry and checks that its index matches its key.
 fn decode_at(key: &[u8], value: &[u8]) -> Result<StoredEntry, DecodeError> {
     let key = RaftEntryKey::decode(key)?;
     let entry = decode_entry(value)?;
@@ -432,13 +440,13 @@ fn decode_at(key: &[u8], value: &[u8]) -> Result<StoredEntry, DecodeError> {
     }
 }
 
-/// What the committer said. It calls each completion, so that only a node that stops drops one.
+/// Waits for the committer's result. A completion is only dropped uncalled during shutdown.
 async fn outcome(written: oneshot::Receiver<Result<(), StoreError>>) -> Result<(), StoreError> {
     written.await.unwrap_or(Err(StoreError::Closed))
 }
 
 fn half_open(range: &impl RangeBounds<u64>) -> (RaftIndex, RaftIndex) {
-    // Saturating: behind the last index there is no entry, so that nothing is missed.
+    // Saturating is safe because no entry exists beyond the maximum index.
     let first = match range.start_bound() {
         Bound::Included(index) => *index,
         Bound::Excluded(index) => index.saturating_add(1),

@@ -1,4 +1,4 @@
-//! A group's log on both stores: what survives, what is reported when, and what is refused.
+//! Tests for the Raft log on both stores: durability, completion order and errors.
 
 use std::error::Error;
 
@@ -12,7 +12,7 @@ use crate::ports::store::Completion;
 use crate::raft::log_test_kit::{Machine, PARTITION, all, ends, entries, entry, entry_of, id, log_on, node};
 use crate::storage::{CommitQueue, FailedWrite, MemoryStore};
 
-/// All that an error says, with its sources.
+/// Formats an error with its chain of sources.
 fn text(error: &StorageError) -> String {
     let mut text = error.to_string();
     let mut source = error.source();
@@ -79,7 +79,7 @@ async fn what_was_just_written_is_read_from_memory_and_what_was_cut_off_is_not()
     let (mut log, mut other) = (machine.log(PARTITION), machine.log(PARTITION));
     log.blocking_append(entries(1, 0..6)).await.unwrap();
     let mut reader = log.get_log_reader().await;
-    // Behind the back of the first one.
+    // Truncate through a second handle, which bypasses the first handle's cache.
     other.truncate(id(1, 0)).await.unwrap();
     assert!(other.try_get_log_entries(0..6).await.unwrap().is_empty());
     assert_eq!(log.try_get_log_entries(1..6).await.unwrap(), entries(1, 1..6));
@@ -100,7 +100,7 @@ async fn what_was_just_written_is_read_from_memory_and_what_was_cut_off_is_not()
 
 #[tokio::test]
 async fn what_is_sent_has_no_gap_and_is_of_the_log_that_the_sender_speaks_for() {
-    // Once from memory, once as after a restart, from the store.
+    // Read once from the cache and once from the store, as after a restart.
     for is_recent in [true, false] {
         let machine = Machine::in_memory(&MemoryStore::new());
         let mut log = machine.log(PARTITION);
@@ -111,7 +111,7 @@ async fn what_is_sent_has_no_gap_and_is_of_the_log_that_the_sender_speaks_for() 
             log.read_vote().await.unwrap();
         }
         let mut sender = log.get_log_reader().await;
-        // It is elected by that vote.
+        // The node wins the election with the same vote.
         log.save_vote(&Vote::new_committed(1, node("n1"))).await.unwrap();
         log.purge(id(1, 1)).await.unwrap();
         assert!(sender.limited_get_log_entries(0, 6).await.unwrap().is_empty());
@@ -119,7 +119,7 @@ async fn what_is_sent_has_no_gap_and_is_of_the_log_that_the_sender_speaks_for() 
             sender.limited_get_log_entries(2, 6).await.unwrap(),
             entries(1, 2..6)
         );
-        // Somebody else leads, and what comes before is not what was sent.
+        // A new leader replaces entries that the old replication stream has already sent.
         log.save_vote(&Vote::new_committed(2, node("n2"))).await.unwrap();
         log.truncate(id(1, 3)).await.unwrap();
         log.blocking_append(entries(2, 3..6)).await.unwrap();
@@ -132,7 +132,7 @@ async fn what_is_sent_has_no_gap_and_is_of_the_log_that_the_sender_speaks_for() 
     }
 }
 
-/// Reports what no sync has made safe.
+/// A committer that reports success without syncing.
 struct LyingCommitter(MemoryStore);
 
 impl Committer for LyingCommitter {
@@ -245,7 +245,7 @@ async fn a_purge_may_go_beyond_all_entries_and_never_goes_back() {
     for machine in Machine::on_both() {
         let mut log = machine.log(PARTITION);
         log.blocking_append(entries(1, 0..5)).await.unwrap();
-        // As after a snapshot was installed.
+        // Installing a snapshot purges past the end of the log like this.
         log.purge(id(4, 20)).await.unwrap();
         assert_eq!(ends(&mut log).await, (Some(id(4, 20)), Some(id(4, 20))));
         assert!(all(&mut log).await.is_empty());
@@ -311,7 +311,7 @@ async fn what_is_damaged_is_an_error_and_not_a_hole() {
         .blocking_append(entries(1, 0..3))
         .await
         .unwrap();
-    // As after a restart: what was just appended is in memory, and not read.
+    // Reopen the log, because recently appended entries would be served from the cache.
     let mut log = machine.log(PARTITION);
     let key = RaftEntryKey {
         partition: PARTITION,
@@ -341,7 +341,7 @@ async fn what_is_damaged_is_an_error_and_not_a_hole() {
 
 const PARTITIONS: u16 = 64;
 
-/// What a partition's log is to hold at the end.
+/// Returns the expected purge marker and entries of a partition's log at the end of the test.
 fn expected_of(partition: u16) -> (Option<LogId>, Vec<Entry>) {
     let term = u64::from(partition) + 1;
     match partition % 3 {

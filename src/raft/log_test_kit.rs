@@ -1,4 +1,4 @@
-//! What the tests of a group's log share: entries, and machines with either store that crash.
+//! Fixtures for Raft log tests: sample entries and crashable machines backed by either store.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -59,13 +59,13 @@ pub(super) async fn all(log: &mut GroupLog) -> Vec<Entry> {
     log.try_get_log_entries(..).await.unwrap()
 }
 
-/// The ids of the last purged and of the last entry.
+/// Returns the last purged log ID and the last log ID.
 pub(super) async fn ends(log: &mut GroupLog) -> (Option<LogId>, Option<LogId>) {
     let state = log.get_log_state().await.unwrap();
     (state.last_purged_log_id, state.last_log_id)
 }
 
-/// A store with a committer that loses its power on demand.
+/// A store and its committer, with crash simulation.
 pub(super) struct Machine {
     pub(super) store: Arc<dyn Store>,
     pub(super) committer: Arc<dyn Committer>,
@@ -101,7 +101,7 @@ impl Machine {
         }
     }
 
-    /// One on each store.
+    /// Returns one machine per store implementation.
     pub(super) fn on_both() -> [Self; 2] {
         [Self::in_memory(&MemoryStore::new()), Self::on_rocks()]
     }
@@ -110,8 +110,8 @@ impl Machine {
         log_on(partition, &self.store, &self.committer)
     }
 
-    /// As it is after a crash: of what is in memory nothing was written behind the last sync; of the files of the other
-    /// store all that was written is there, as after the end of the process alone.
+    /// Simulates a crash and restart. The in-memory store loses all writes since the last sync, as
+    /// in a power failure. RocksDB keeps all writes, as in a process crash.
     pub(super) fn crash(self) -> Self {
         match &self.disk {
             Disk::Memory(memory) => {

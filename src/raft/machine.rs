@@ -1,5 +1,5 @@
-//! What openraft applies entries to: the partition, behind [`GroupMachine`]. Here is only the bookkeeping: how far the group
-//! is, and who its members are.
+//! Openraft state machine adapter. Forwards entries to the partition through [`GroupMachine`] and
+//! tracks the applied position and membership.
 
 use std::sync::Arc;
 
@@ -20,18 +20,19 @@ use crate::wire::raft::{StoredApplied, decode_applied};
 type Members = StoredMembership<RaftNodeId, NodeRole>;
 type Meta = SnapshotMeta<RaftNodeId, NodeRole>;
 
-/// A partition as openraft sees it.
+/// Adapts a partition to openraft's state machine trait.
 pub(super) struct StateMachine {
     partition: PartitionId,
     store: Arc<dyn Store>,
     machine: Arc<dyn GroupMachine>,
-    /// How far openraft knows the partition to be. The store may be further: a snapshot is put into its place before openraft hears of
-    /// it, and it never does where the sender has gone meanwhile.
+    /// Applied state as reported to openraft. The store may be ahead, because a snapshot is
+    /// installed before openraft is notified, and the notification is skipped if the sender
+    /// disconnects in between.
     applied: StoredApplied,
 }
 
 impl StateMachine {
-    /// `applied` is what the store says now.
+    /// Creates the adapter. `applied` must be the currently stored state.
     pub(super) fn new(
         partition: PartitionId,
         store: Arc<dyn Store>,
@@ -51,7 +52,7 @@ impl StateMachine {
     }
 }
 
-/// How far a group's entries are in the rows.
+/// Reads a group's applied position and membership from the store.
 pub(super) fn stored_applied(
     store: &dyn Store,
     partition: PartitionId,
@@ -112,8 +113,8 @@ impl RaftStateMachine<GroupTypes> for StateMachine {
         Ok(Box::default())
     }
 
-    /// What came was put into its place, durably, before openraft heard of it: so a crash cannot leave a log that begins
-    /// after what is applied.
+    /// Updates the applied state. The snapshot data is durably installed before openraft is
+    /// notified, so a crash cannot leave a gap between the applied state and the start of the log.
     async fn install_snapshot(&mut self, meta: &Meta, _: Box<SnapshotData>) -> Result<(), StorageError> {
         let stored = stored_applied(self.store.as_ref(), self.partition)?;
         if stored.last.map(LogId::from) < meta.last_log_id {
@@ -134,7 +135,7 @@ impl RaftStateMachine<GroupTypes> for StateMachine {
     }
 }
 
-/// Says how far a snapshot would be. Nothing is copied before one is sent.
+/// Builds only snapshot metadata. The data is read when a snapshot is sent.
 pub(super) struct SnapshotBuilder(Meta);
 
 impl RaftSnapshotBuilder<GroupTypes> for SnapshotBuilder {
@@ -146,7 +147,7 @@ impl RaftSnapshotBuilder<GroupTypes> for SnapshotBuilder {
     }
 }
 
-/// What openraft wants to know of a partition that is so far.
+/// Returns the openraft snapshot metadata for an applied state.
 pub(super) fn meta_of(applied: &StoredApplied) -> Meta {
     let last_log_id = applied.last.map(LogId::from);
     Meta {

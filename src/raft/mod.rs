@@ -1,7 +1,8 @@
-//! Agreement inside a region of several nodes: one raft group for each partition (decision 0018).
+//! Consensus within a multi-node region, with one Raft group per partition (decision 0018).
 //!
-//! The one folder that knows openraft's types: the layers above see what a group agreed on, those below keys and bytes.
-//! [`Group`] is one member; [`GroupLog`] is what it stores.
+//! This is the only module that uses openraft's types. Higher layers see committed entries, and
+//! lower layers see keys and bytes. [`Group`] is the local member of a group, and [`GroupLog`] is
+//! its storage.
 
 mod changes;
 mod group;

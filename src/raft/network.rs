@@ -1,4 +1,4 @@
-//! What openraft asks of other members, as messages of ours.
+//! Translates openraft RPCs into Atoll messages.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::future::Future;
@@ -26,35 +26,40 @@ use crate::wire::raft::StoredEntry;
 
 type RpcError = RPCError<RaftNodeId, NodeRole, RaftError<RaftNodeId>>;
 
-/// How long a member may take with entries or a part of a snapshot: as long as can be. A connection loses nothing unless it ends, which fails
-/// the request at once. So what is late is still on its way, and a second copy would only wait behind it, be later still, and so on for ever.
+/// Timeout for sending entries or a snapshot chunk, set to the maximum allowed.
+///
+/// A connection loses data only when it closes, which fails the request immediately. A slow request
+/// is therefore still in transit, and each retry would queue behind it and take even longer.
 pub(super) const TRANSFER_TIMEOUT: Duration = Duration::from_millis(limits::CALL_TIMEOUT_MS_MAX);
-/// How long it may take with a message without entries. Each read without a lease sends one, and they must not pile up.
+/// Timeout for an append without entries. Short, because every read without a lease sends one and
+/// they must not accumulate.
 const HEARTBEAT_TIMEOUT: Duration = Duration::from_millis(600);
 
-/// What one member was told, by the number of entries that were agreed on.
+/// Commit index sent to and acknowledged by one member, each stored as a count of committed
+/// entries.
 #[derive(Debug, Default)]
 struct Told {
     told: u64,
     heard: u64,
-    /// The last time it has not taken it: openraft must ask it itself, to learn why.
+    /// Whether the last notification was not accepted. If so, openraft must send a real append to
+    /// discover the cause.
     has_refused: bool,
 }
 
-/// Up to where this member has told others that entries were agreed on, and who may not have heard of it.
+/// Tracks the commit indexes sent to other members and their acknowledgments.
 #[derive(Debug, Default)]
 pub(super) struct CommittedTold {
     last: AtomicU64,
     members: Mutex<BTreeMap<MemberId, Told>>,
 }
 
-/// How many entries were agreed on.
+/// Converts a commit index into a count of committed entries.
 fn count(committed: Option<u64>) -> u64 {
     committed.map_or(0, |index| index.saturating_add(1))
 }
 
 impl CommittedTold {
-    /// About to be told. It never moves back.
+    /// Raises the highest announced commit index. Call before sending it.
     pub(super) fn note(&self, last: Option<u64>) {
         self.last.fetch_max(last.unwrap_or_default(), Ordering::AcqRel);
     }
@@ -68,7 +73,8 @@ impl CommittedTold {
         change(members.entry(member).or_default())
     }
 
-    /// A member is about to be told; whether that is more than before. Openraft does not repeat what carries no entries.
+    /// Records a commit index about to be sent to `member` and returns whether it advanced. Tracked
+    /// here because openraft does not retry appends without entries.
     fn telling(&self, member: MemberId, committed: Option<u64>) -> bool {
         self.change(member, |told| {
             let before = told.told;
@@ -77,8 +83,8 @@ impl CommittedTold {
         })
     }
 
-    /// A member has answered what it was told, or was not reached or has refused it. An answer may come late: it counts for as
-    /// much as it was about.
+    /// Records whether `member` accepted a commit index. A delayed response only acknowledges the
+    /// index in its own request.
     pub(super) fn answered(&self, member: MemberId, committed: Option<u64>, has_taken: bool) {
         self.change(member, |told| {
             told.has_refused = !has_taken;
@@ -92,7 +98,7 @@ impl CommittedTold {
         self.change(member, |told| told.has_refused)
     }
 
-    /// Who has not answered the last that it was told.
+    /// Returns the members that have not acknowledged the last commit index sent to them.
     pub(super) fn unheard(&self) -> BTreeSet<MemberId> {
         let members = self.members.lock().unwrap_or_else(PoisonError::into_inner);
         let unheard = members
@@ -102,7 +108,7 @@ impl CommittedTold {
     }
 }
 
-/// The other members of a group, as one of them reaches them.
+/// Creates openraft network clients for the other members of a group.
 pub(super) struct RaftPeers {
     pub(super) partition: PartitionId,
     pub(super) network: Arc<dyn GroupNetwork>,
@@ -112,7 +118,7 @@ pub(super) struct RaftPeers {
     pub(super) candidacy: Candidacy,
 }
 
-/// One of them.
+/// Openraft network client for one member.
 pub(super) struct RaftPeer {
     target: RaftNodeId,
     partition: PartitionId,
@@ -121,7 +127,7 @@ pub(super) struct RaftPeer {
     told: Arc<CommittedTold>,
     sending: Sending,
     candidacy: Candidacy,
-    /// Up to where the member has the log of this leader, as far as it has answered here.
+    /// Last log ID that the member has acknowledged to this client.
     matching: Option<LogId>,
 }
 
@@ -143,7 +149,8 @@ impl RaftNetworkFactory<GroupTypes> for RaftPeers {
 }
 
 impl RaftPeer {
-    /// Whatever goes wrong counts as unreachable: openraft waits before it tries again then.
+    /// Sends a request. Maps every failure to `Unreachable`, so that openraft backs off before
+    /// retrying.
     async fn ask(&self, request: GroupRequest, timeout: Duration) -> Result<GroupAnswer, Unreachable> {
         let answer = self.network.ask(self.member()?, self.partition, request, timeout);
         answer.await.map_err(|error| Unreachable::new(&error))
@@ -154,21 +161,24 @@ impl RaftPeer {
         member.ok_or_else(|| Unreachable::new(&NoAnswer("the placeholder node ID has no address".to_owned())))
     }
 
-    /// Tells the member what was agreed on apart from the request, and gives whether it did. Telling a node of many groups at once costs a
-    /// fraction, and the member applies several entries at a time then. Not where openraft would learn something by asking: the member must
-    /// have all that the request rests on, and have taken what it was told before.
+    /// Tries to send the commit index separately from the append request, and returns whether it
+    /// did. Batching notifications across groups is much cheaper and lets the follower apply
+    /// several entries at once.
+    ///
+    /// This only applies if the response would give openraft no new information: the follower must
+    /// have all preceding entries and must have accepted the previous notification.
     fn tell(&self, member: MemberId, rpc: &AppendEntriesRequest<GroupTypes>) -> bool {
         let Some(upto) = rpc.leader_commit.min(self.matching) else {
             return false;
         };
         let has_entries = !rpc.entries.is_empty();
-        // Only the request can say so of its own entries.
+        // A commit index that covers entries in this request must travel with them.
         let brings_agreed = has_entries && rpc.leader_commit > self.matching;
         if brings_agreed || rpc.prev_log_id > self.matching || self.told.has_refused(member) {
             return false;
         }
         let is_news = self.told.telling(member, Some(upto.index));
-        // Without entries it may be a repetition that somebody has asked for.
+        // An empty append may be an explicitly requested resend.
         if is_news || !has_entries {
             let committed = CommittedUpto {
                 partition: self.partition,
@@ -192,8 +202,9 @@ impl RaftNetwork<GroupTypes> for RaftPeer {
         rpc: AppendEntriesRequest<GroupTypes>,
         _: RPCOption,
     ) -> Result<AppendEntriesResponse<RaftNodeId>, RpcError> {
-        // The log gives a former leader no entries, and openraft would send messages without any for ever. A member that has missed the
-        // later term takes them, and gives nobody its vote while they come.
+        // The log returns no entries to a former leader, so openraft would send empty appends
+        // forever. A member that missed the newer term would accept them and withhold its vote for
+        // as long as they arrive.
         if self.candidacy.is_over() {
             return Err(Unreachable::new(&NoAnswer("this node is no longer the leader".to_owned())).into());
         }
@@ -216,7 +227,7 @@ impl RaftNetwork<GroupTypes> for RaftPeer {
             committed: committed.map(Into::into),
         };
         let committed = committed.map(|id| id.index);
-        // Also if this is given up on the way.
+        // Record before sending, in case the request is canceled.
         self.told.telling(member, committed);
         let answer = self.ask(request, timeout).await?;
         self.told.answered(member, committed, true);
@@ -263,7 +274,8 @@ impl RaftNetwork<GroupTypes> for RaftPeer {
                 floor,
                 ..
             } => {
-                // Before the vote counts: who has won must know what its voters know.
+                // Record the floor before the vote is counted, so that the winner has the floors of
+                // all its voters.
                 if is_granted && let Some(candidate) = epoch_of(&rpc.vote) {
                     self.policy.told(self.partition, candidate, floor);
                 }
@@ -277,7 +289,8 @@ impl RaftNetwork<GroupTypes> for RaftPeer {
         }
     }
 
-    /// Sends the partition as it is, which is not behind what openraft asks for.
+    /// Sends the partition's current state, which is at least as recent as the snapshot that
+    /// openraft requested.
     async fn full_snapshot(
         &mut self,
         vote: Vote,
@@ -319,13 +332,13 @@ mod tests {
         told.answered(a, Some(0), true);
         assert_eq!(told.unheard(), [b].into());
         told.telling(a, Some(4));
-        // Late, and about less.
+        // A delayed acknowledgment of an older index.
         told.answered(a, Some(2), true);
         assert_eq!(told.unheard(), [a, b].into());
         told.answered(a, Some(4), true);
         told.answered(b, Some(4), true);
         assert!(told.unheard().is_empty());
-        // Nothing was agreed on yet: there is nothing to hear.
+        // An absent commit index needs no acknowledgment.
         told.telling(a, None);
         assert!(told.unheard().is_empty());
     }

@@ -1,5 +1,5 @@
-//! What decision 0018 rests on in openraft 0.9.25, tried: groups run on our log, and show what it does. A new version must
-//! pass this before anything else.
+//! Verifies the openraft 0.9.25 behavior that decision 0018 relies on, by running groups on Atoll's
+//! log. Any openraft upgrade must pass these tests first.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::future::Future;
@@ -28,14 +28,14 @@ use crate::storage::MemoryStore;
 type Group = Raft<GroupTypes>;
 type RpcError = RPCError<RaftNodeId, NodeRole, RaftError<RaftNodeId>>;
 
-/// The members of one group that run, and what passes between them.
+/// An in-process network that connects the running members of one group.
 #[derive(Clone, Default)]
 struct Mesh(Arc<Mutex<Links>>);
 
 #[derive(Default)]
 struct Links {
     running: BTreeMap<RaftNodeId, Group>,
-    /// Messages with entries get lost, those without arrive.
+    /// Whether to drop append requests that carry entries. Heartbeats are still delivered.
     loses_entries: bool,
 }
 
@@ -91,13 +91,13 @@ impl RaftNetwork<GroupTypes> for Link {
     }
 }
 
-/// Starts a member as decision 0018 has it: without openraft's timers.
+/// Starts a member with openraft's timers disabled, as specified in decision 0018.
 async fn start(mesh: &Mesh, machine: &Machine, name: &str) -> Group {
     let config = Config {
         enable_tick: false,
         enable_heartbeat: false,
         enable_elect: false,
-        // What a read waits for its majority.
+        // Also the time that a read waits for a quorum.
         heartbeat_interval: 2_000,
         election_timeout_min: 5_000,
         election_timeout_max: 5_001,
@@ -154,7 +154,7 @@ async fn a_group_of_one_voter_goes_on_after_a_crash_with_all_that_it_has_acknowl
         wait.applied_index(Some(last.index), "applied again")
             .await
             .unwrap();
-        // It leads on in the same term, without an entry of its own.
+        // The node resumes leading in the same term without appending an entry.
         let metrics = group.metrics().borrow().clone();
         assert_eq!((metrics.state, metrics.current_term), (ServerState::Leader, term));
         assert_eq!(metrics.last_log_index, Some(last.index));
@@ -163,7 +163,7 @@ async fn a_group_of_one_voter_goes_on_after_a_crash_with_all_that_it_has_acknowl
     }
 }
 
-/// Why a leader begins with an entry of its own, and serves nothing before that is applied.
+/// Shows why a leader appends a barrier entry and serves no requests until that entry is applied.
 #[tokio::test]
 async fn a_leader_that_lost_unsynced_rows_would_read_less_than_it_has_acknowledged() {
     let mesh = Mesh::default();
@@ -171,7 +171,7 @@ async fn a_leader_that_lost_unsynced_rows_would_read_less_than_it_has_acknowledg
     let [first, second] = machines;
     let leader = start(&mesh, &first, "n1").await;
     let follower = start(&mesh, &second, "n2").await;
-    // The third never runs: two of three are enough.
+    // n3 never starts, because two of three voters form a quorum.
     let voters = BTreeSet::from(["n1", "n2", "n3"].map(node));
     leader.initialize(voters).await.unwrap();
     lead(&leader).await;
@@ -186,7 +186,7 @@ async fn a_leader_that_lost_unsynced_rows_would_read_less_than_it_has_acknowledg
     let leader = start(&mesh, &first, "n1").await;
     lead(&leader).await;
     assert_eq!(leader.metrics().borrow().last_log_index, Some(acknowledged.index));
-    // A majority confirms that it leads; it takes what it has applied for what was committed.
+    // A quorum confirms leadership, but the leader mistakes its applied index for the commit index.
     let (read, applied) = leader.get_read_log_id().await.unwrap();
     assert!(read.unwrap().index < acknowledged.index, "{read:?}");
     assert!(applied.unwrap().index < acknowledged.index, "{applied:?}");
@@ -199,7 +199,8 @@ async fn a_leader_that_lost_unsynced_rows_would_read_less_than_it_has_acknowledg
     stop(&mesh, follower, "n2").await;
 }
 
-/// Why a leader that has given up its leases gives up its lead as well: it cannot be elected over itself.
+/// Shows why a leader that releases its leases must also step down: it cannot start a new election
+/// while it leads.
 #[tokio::test]
 async fn a_leader_does_not_stand_and_is_a_follower_after_a_vote_for_another_that_nobody_has_asked_for() {
     let mesh = Mesh::default();
@@ -217,7 +218,8 @@ async fn a_leader_does_not_stand_and_is_a_follower_after_a_vote_for_another_that
     let vote = leader.with_raft_state(|state| *state.vote_ref()).await.unwrap();
     assert_eq!(vote, Vote::new_committed(term, node("n1")));
 
-    // Greater than any id in its log. Refused as long as openraft's own lease lasts.
+    // This ID is greater than any in the leader's log. The vote is rejected until openraft's own
+    // lease expires.
     let beyond = LogId::new(last.leader_id, u64::MAX);
     let asked = || leader.vote(VoteRequest::new(Vote::new(term + 1, node("n3")), Some(beyond)));
     while !asked().await.unwrap().vote_granted {
@@ -226,7 +228,7 @@ async fn a_leader_does_not_stand_and_is_a_follower_after_a_vote_for_another_that
     let wait = leader.wait(Some(Duration::from_secs(10)));
     wait.state(ServerState::Follower, "deposed").await.unwrap();
 
-    // It stands like any other then, and leads with all that it had.
+    // The former leader can now campaign, and is reelected with its log intact.
     let elected = async {
         loop {
             leader.trigger().elect().await.unwrap();
@@ -243,8 +245,9 @@ async fn a_leader_does_not_stand_and_is_a_follower_after_a_vote_for_another_that
     stop(&mesh, follower, "n2").await;
 }
 
-/// Openraft purges while a snapshot is still being installed, and says nothing when it finds at its next start that the
-/// snapshot was lost: a debug build panics in the group's task, a release build goes on. Whoever starts a group has to look.
+/// openraft purges the log while a snapshot is still being installed, and reports no error at the
+/// next startup if the snapshot was lost. A debug build panics in the group's task and a release
+/// build continues. The code that starts a group must therefore check for the gap.
 #[tokio::test]
 async fn a_log_that_is_purged_beyond_what_is_applied_is_loaded_without_a_word() {
     let machine = Machine::in_memory(&MemoryStore::new());

@@ -1,5 +1,4 @@
-//! What a group needs of its surroundings: a way to the other members, something to apply entries to, and somebody who knows
-//! what this node has promised.
+//! Dependencies of a Raft group: the network, the state machine and the vote policy.
 
 use std::time::Duration;
 
@@ -15,18 +14,19 @@ use crate::wire::group::{CommittedUpto, GroupAnswer, GroupRequest};
 use crate::wire::raft::{StoredApplied, StoredEntry, StoredVote};
 use crate::wire::snapshot::SnapshotId;
 
-/// Why another member has not answered.
+/// Error from a request to a Raft group member.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{0}")]
 pub struct NoAnswer(pub String);
 
-/// The way to the other members.
+/// Transport to the other members of a group.
 #[async_trait]
 pub trait GroupNetwork: Send + Sync + 'static {
-    /// Asks a member. What its node's disk was emptied for is another one, which must not answer in its name.
+    /// Sends a request to `member`. A node whose disk was wiped is a different member and must not
+    /// respond in its place.
     ///
     /// # Errors
-    /// [`NoAnswer`]; the request may have been received all the same.
+    /// Returns [`NoAnswer`] on failure. The request may still have been received.
     async fn ask(
         &self,
         member: MemberId,
@@ -35,76 +35,80 @@ pub trait GroupNetwork: Send + Sync + 'static {
         timeout: Duration,
     ) -> Result<GroupAnswer, NoAnswer>;
 
-    /// Tells a member how far its group has agreed, of entries that it has; together with what it is told of other groups, and
-    /// once for all that it was told of one meanwhile. [`Group::was_told`](super::Group::was_told) follows.
+    /// Queues a commit index notification for entries that `member` already has. Notifications are
+    /// batched across groups and coalesced within a group. The result is reported to
+    /// [`Group::was_told`](super::Group::was_told).
     fn tell(&self, member: MemberId, committed: CommittedUpto);
 }
 
-/// An entry that a majority has stored, and how far the group is with it.
+/// A committed entry and the group's applied state after it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Agreed {
-    /// The entry.
     pub entry: StoredEntry,
-    /// What must be stored with its rows, in one write.
+    /// Applied state to store atomically with the entry's rows.
     pub applied: StoredApplied,
 }
 
-/// Why entries could not be applied. The group ends and must be started anew.
+/// Failure to apply entries. The group stops and must be restarted.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{0}")]
 pub struct NotApplied(pub String);
 
-/// What entries are applied to.
+/// State machine that applies committed entries.
 #[async_trait]
 pub trait GroupMachine: Send + Sync + 'static {
-    /// Applies entries in order. When it returns, all of them are visible in the store.
+    /// Applies entries in order. On success, all of them are visible in the store.
     ///
     /// # Errors
-    /// [`NotApplied`]; a part of them may be applied.
+    /// Returns [`NotApplied`] on failure. Some entries may have been applied.
     async fn apply(&self, entries: Vec<Agreed>) -> Result<(), NotApplied>;
 
-    /// Stages a chunk of a snapshot (none: nothing); the number of the one that is due, none when all are there.
+    /// Stages a snapshot chunk, or nothing if `chunk` is empty. Returns the number of the next
+    /// expected chunk, or `None` if the snapshot is complete.
     ///
     /// # Errors
-    /// [`NotApplied`]; nothing was staged.
+    /// Returns [`NotApplied`] if the chunk was not staged.
     async fn stage(&self, id: SnapshotId, chunk: Bytes) -> Result<Option<u32>, NotApplied>;
 
-    /// Puts a staged snapshot, which is up to an entry, into the place of what the partition has, durably; unless that is as far by
-    /// itself: a snapshot may come late.
+    /// Durably replaces the partition with a staged snapshot that covers the entries through
+    /// `upto`. Ignores a delayed snapshot if the partition has already reached that index.
     ///
     /// # Errors
-    /// [`NotApplied`], when it is not all there or the store failed.
+    /// Returns [`NotApplied`] if the snapshot is incomplete or the store fails.
     async fn install(&self, id: SnapshotId, upto: Option<RaftIndex>) -> Result<(), NotApplied>;
 }
 
-/// Who knows what this node has promised to leaders and candidates ([`crate::model::agreement::votes`],
-/// [`crate::model::agreement::closed_timestamp`]). None of it may block.
+/// Tracks this node's votes and leases ([`crate::model::agreement::votes`]) and closed timestamps
+/// ([`crate::model::agreement::closed_timestamp`]). Methods must not block.
 pub trait VotePolicy: Send + Sync + 'static {
-    /// A group starts with this vote in its log.
+    /// Records the stored vote of a group that is starting.
     fn begins(&self, partition: PartitionId, stored: Option<Epoch>);
 
-    /// A group has got so far.
+    /// Records that a group has reached `epoch`.
     fn saw(&self, partition: PartitionId, epoch: Epoch);
 
-    /// Whether this node may vote so; if so, [`Self::voted`] follows.
+    /// Returns whether this node may vote for `candidate`. If so, the caller must then call
+    /// [`Self::voted`].
     fn may_vote(&self, partition: PartitionId, candidate: Epoch) -> bool;
 
-    /// A vote that was allowed is durable, or was not given.
+    /// Records whether an allowed vote was durably granted.
     fn voted(&self, partition: PartitionId, is_granted: bool);
 
-    /// A voter has refused this node, because it has entries that this node lacks.
+    /// Records that a voter rejected this candidate because its log is behind.
     fn lacks_entries(&self, partition: PartitionId);
 
-    /// What goes with a vote.
+    /// Returns the closed timestamp floor to send with a vote.
     fn floor(&self) -> Hlc;
 
-    /// A voter has sent its floor with its vote for this node.
+    /// Records the closed timestamp floor sent by a voter that voted for this node.
     fn told(&self, partition: PartitionId, candidate: Epoch, floor: Hlc);
 
-    /// This node has won an election: what must be stored together with that, if anything. [`Self::adopted`] follows.
+    /// Called when this node wins an election. Returns the floor, if any, to store with the vote,
+    /// in which case [`Self::adopted`] is called next.
     fn adopt(&self, partition: PartitionId, epoch: Epoch) -> Option<Hlc>;
 
-    /// That is durable, or nobody knows.
+    /// Records the result of storing an adopted floor. If `is_durable` is false, the outcome is
+    /// unknown.
     fn adopted(&self, floor: Hlc, is_durable: bool);
 
     /// Returns whether this node has finished [recovery](crate::model::agreement::recovery) in the
@@ -121,9 +125,9 @@ pub trait VotePolicy: Send + Sync + 'static {
     fn on_diverged(&self, partition: PartitionId, leader: StoredVote);
 }
 
-/// A vote that was allowed. The policy hears what came of it also when nobody waits for the answer any more, as when the connection is
-/// lost on which it was asked for: else this node would vote for nobody again. What openraft still stores then it has
-/// [seen](VotePolicy::saw) before.
+/// Guard that reports the outcome of an allowed vote to the policy, even if the request is
+/// canceled, for example by a lost connection. Otherwise this node could never vote again. If
+/// openraft still stores the vote after that, the policy [observes](VotePolicy::saw) it first.
 pub(super) struct AllowedVote<'a> {
     pub(super) policy: &'a dyn VotePolicy,
     pub(super) partition: PartitionId,

@@ -1,8 +1,9 @@
-//! The last entries of one group's log, in memory: what openraft has just had written it reads again at once, on the leader
-//! once for each follower and everywhere to apply it, and a scan of the store costs more than all else that it does with an entry.
+//! In-memory cache of the tail of a group's log. Openraft rereads each entry right after writing
+//! it, once to apply it and, on the leader, once per follower. A store scan would dominate the cost
+//! of processing an entry.
 //!
-//! Invariant: what is here is written in the store, with the same bytes. So entries come here when their write has ended well,
-//! and leave before they are cut off.
+//! Invariant: every cached entry is in the store with identical bytes. Entries are added after a
+//! successful write and evicted before they are truncated or purged.
 
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -14,16 +15,16 @@ use crate::model::limits;
 
 #[derive(Default)]
 struct Kept {
-    /// Without gaps.
+    /// Entries with consecutive indexes.
     entries: VecDeque<Entry>,
     bytes: usize,
 }
 
-/// The last few entries. Clones share them.
+/// Cache of the most recent entries, shared between clones.
 #[derive(Clone, Default)]
 pub(super) struct RecentEntries(Arc<Mutex<Kept>>);
 
-/// As far as it counts: what else is in an entry is small.
+/// Returns the size of an entry's proposal. The rest of the entry is negligible.
 fn payload_bytes(entry: &Entry) -> usize {
     match &entry.payload {
         EntryPayload::Normal(EncodedProposal(bytes)) => bytes.len(),
@@ -39,7 +40,8 @@ impl Kept {
         }
         self.bytes += payload_bytes(&entry);
         self.entries.push_back(entry);
-        // `>`: as many as the limits say may stay. A single entry over the limit leaves nothing: it is read from the store.
+        // The limits are inclusive. An oversized entry empties the cache and is read from the
+        // store.
         while self.entries.len() > limits::RAFT_RECENT_ENTRIES_MAX
             || self.bytes > limits::RAFT_RECENT_BYTES_MAX
         {
@@ -60,11 +62,11 @@ impl Kept {
 
 impl RecentEntries {
     fn lock(&self) -> MutexGuard<'_, Kept> {
-        // Whatever a panic leaves here has been written.
+        // Poisoning is harmless, because any entry left by a panic is also in the store.
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// They are written.
+    /// Caches entries that were written successfully.
     pub(super) fn written(&self, entries: Vec<Entry>) {
         let mut kept = self.lock();
         for entry in entries {
@@ -72,7 +74,7 @@ impl RecentEntries {
         }
     }
 
-    /// Those from `since` on are about to be removed.
+    /// Evicts the entries from `since` onward. Call before removing them from the store.
     pub(super) fn truncate(&self, since: u64) {
         let mut kept = self.lock();
         while kept.entries.back().is_some_and(|last| last.log_id.index >= since) {
@@ -82,7 +84,7 @@ impl RecentEntries {
         }
     }
 
-    /// Those up to `upto` are about to be removed.
+    /// Evicts the entries through `upto`. Call before removing them from the store.
     pub(super) fn purge(&self, upto: u64) {
         let mut kept = self.lock();
         while kept
@@ -94,14 +96,14 @@ impl RecentEntries {
         }
     }
 
-    /// The entries from `first` up to, not including, `end`: all, or the first few that have up to `bytes_max` bytes together, but
-    /// one at least. None where one of the range is not here.
+    /// Returns the entries in `first..end` that fit in `bytes_max`, but at least one. Returns
+    /// `None` unless the whole range is cached.
     pub(super) fn read(&self, first: u64, end: u64, bytes_max: usize) -> Option<Vec<Entry>> {
         let kept = self.lock();
         let kept_first = kept.entries.front()?.log_id.index;
         let from = usize::try_from(first.checked_sub(kept_first)?).ok()?;
         let to = usize::try_from(end.checked_sub(kept_first)?).ok()?;
-        // `<`: an empty range says nothing of what is here. `<=`: up to behind the last one.
+        // An empty range counts as a miss. `to` is exclusive and may equal the length.
         if from >= to || to > kept.entries.len() {
             return None;
         }
@@ -109,7 +111,7 @@ impl RecentEntries {
         let mut entries = Vec::with_capacity(to - from);
         for entry in kept.entries.range(from..to) {
             bytes += payload_bytes(entry);
-            // `>`: what fits exactly still does.
+            // The limit is inclusive.
             if !entries.is_empty() && bytes > bytes_max {
                 break;
             }
@@ -166,7 +168,7 @@ mod tests {
     fn entries_behind_a_gap_take_the_place_of_all_before_it() {
         let recent = RecentEntries::default();
         recent.written(entries(1, 0..4));
-        // As after a snapshot.
+        // Installing a snapshot creates such a gap.
         recent.written(entries(1, 9..11));
         assert_eq!(recent.read(0, 4, usize::MAX), None);
         assert_eq!(recent.read(9, 11, usize::MAX), Some(entries(1, 9..11)));

@@ -126,7 +126,8 @@ impl Group {
         let vector = state
             .map_err(|error| unreadable(&error))?
             .map(|state| state.vector);
-        // The store is ahead of openraft if the sender of a snapshot failed during the installation.
+        // The store is ahead of openraft if the sender of a snapshot failed during the
+        // installation.
         let stored = stored_applied(store, self.partition).map_err(|error| unreadable(&error))?;
         let Some(committed) = committed.map(position).max(stored.last.map(|id| id.rank())) else {
             return Ok(());

@@ -1,4 +1,4 @@
-//! Sending a partition to a member that is too far behind for entries.
+//! Sends partition snapshots to members that are too far behind to catch up from the log.
 
 use std::sync::Arc;
 
@@ -16,7 +16,6 @@ use crate::wire::group::{GroupAnswer, GroupRequest};
 use crate::wire::raft::StoredVote;
 use crate::wire::snapshot::SnapshotId;
 
-/// What sending needs.
 #[derive(Clone)]
 pub(super) struct Sending {
     pub(super) partition: PartitionId,
@@ -28,7 +27,8 @@ pub(super) struct Sending {
 }
 
 impl Sending {
-    /// Sends the partition as it is now; the vote of the other side when it has put it into its place.
+    /// Sends a snapshot of the partition's current state. Returns the member's vote once it has
+    /// installed the snapshot.
     pub(super) async fn send(&self, member: MemberId, vote: StoredVote) -> Result<StoredVote, NoAnswer> {
         let id = SnapshotId(self.entropy.next_u64());
         let (store, partition) = (Arc::clone(&self.store), self.partition);

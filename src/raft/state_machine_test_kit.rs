@@ -1,5 +1,5 @@
-//! The least state machine that openraft takes, for tests: it keeps how far it is in the store, without an fsync as
-//! the real one will, and the groups it was given in memory.
+//! A minimal openraft state machine for tests. Like the real one, it stores its applied state
+//! without an fsync. Snapshots are kept in memory.
 
 use std::sync::{Arc, Mutex};
 

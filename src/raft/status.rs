@@ -1,4 +1,4 @@
-//! The status of a group, as this node sees it, and who waits for changes of that.
+//! The local view of a Raft group's status, and subscriptions to its changes.
 
 use std::collections::BTreeSet;
 
@@ -11,21 +11,20 @@ use super::types::epoch_of;
 use crate::model::agreement::{Epoch, GroupMembers, Members, NodeRole, Voters};
 use crate::model::raft::RaftNodeId;
 
-/// A group as this node sees it.
+/// The local view of a Raft group.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RaftStatus {
     /// The term of the latest vote.
     pub term: u64,
-    /// Who leads, if that is known.
+    /// The current leader, if known.
     pub leader: Option<Epoch>,
-    /// This node is that leader.
+    /// Whether this node is the leader.
     pub is_leader: bool,
-    /// Who takes part.
     pub members: GroupMembers,
 }
 
 impl Group {
-    /// The status now.
+    /// Returns the group's current status.
     #[must_use]
     pub fn status(&self) -> RaftStatus {
         self.status_of(&self.raft.server_metrics().borrow())
@@ -39,7 +38,8 @@ impl Group {
         let voters = match joint.as_slice() {
             [current] => Voters::new(members(current)),
             [current, next, ..] => Voters::joint(members(current), members(next)),
-            // Before the first entry is known: this node alone can decide nothing by it, since it leads nothing.
+            // No membership entry has arrived yet. Listing this node as the only voter is safe
+            // because it is not the leader.
             [] => Voters::new([self.own].into()),
         };
         let nodes = metrics.membership_config.membership().nodes();
@@ -59,7 +59,7 @@ impl Group {
         }
     }
 
-    /// Tells of each change of the status, and of the end.
+    /// Subscribes to status changes and to the group stopping.
     #[must_use]
     pub fn watch(&self) -> Watch {
         Watch {
@@ -69,24 +69,24 @@ impl Group {
     }
 }
 
-/// Tells of each change of a group's status.
+/// Subscription to a group's status.
 pub struct Watch {
     group: Group,
     metrics: watch::Receiver<RaftServerMetrics<RaftNodeId, NodeRole>>,
 }
 
 impl Watch {
-    /// The status now.
+    /// Returns the current status and marks it as seen.
     #[must_use]
     pub fn now(&mut self) -> RaftStatus {
         let metrics = self.metrics.borrow_and_update();
         self.group.status_of(&metrics)
     }
 
-    /// Waits for a change.
+    /// Waits for the status to change.
     ///
     /// # Errors
-    /// [`GroupFailure`] when the group has ended: nothing more will come.
+    /// Returns [`GroupFailure`] once the group has stopped.
     pub async fn changed(&mut self) -> Result<RaftStatus, GroupFailure> {
         if self.metrics.changed().await.is_ok() {
             return Ok(self.now());

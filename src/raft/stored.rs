@@ -1,4 +1,4 @@
-//! Between openraft's types and those of [`crate::wire::raft`], which are what is on disk.
+//! Conversions between openraft's types and the on-disk types in [`crate::wire::raft`].
 
 use openraft::{CommittedLeaderId, EntryPayload};
 

@@ -1,4 +1,4 @@
-//! Openraft's own suite for what a group stores, on both stores.
+//! Runs openraft's storage test suite against both stores.
 
 use openraft::storage::RaftLogStorage;
 use openraft::testing::{StoreBuilder, Suite};
@@ -11,7 +11,7 @@ use crate::model::ids::Incarnation;
 use crate::model::raft::RaftNodeId;
 use crate::storage::MemoryStore;
 
-/// The suite names nodes by numbers, and takes 0 for the default.
+/// The suite identifies nodes by number and expects 0 to be the default ID.
 impl From<u64> for RaftNodeId {
     fn from(number: u64) -> Self {
         match number {

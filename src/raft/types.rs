@@ -1,11 +1,11 @@
-//! The types that openraft is used with, and short names for its own types with ours in them.
+//! Openraft type configuration and aliases.
 
 use bytes::Bytes;
 
 use crate::model::agreement::{Epoch, NodeRole};
 use crate::model::raft::RaftNodeId;
 
-/// Ties the types together.
+/// Openraft type configuration for partition groups.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct GroupTypes;
 
@@ -13,7 +13,7 @@ impl openraft::RaftTypeConfig for GroupTypes {
     type D = EncodedProposal;
     type R = EntryApplied;
     type NodeId = RaftNodeId;
-    // Where a node is reached stands in regions.toml: a log must not overrule it.
+    // Addresses come from regions.toml, and the log must not override them.
     type Node = NodeRole;
     type Entry = openraft::Entry<Self>;
     type SnapshotData = SnapshotData;
@@ -21,16 +21,18 @@ impl openraft::RaftTypeConfig for GroupTypes {
     type Responder = openraft::impls::OneshotResponder<Self>;
 }
 
-/// What an entry carries: all that a partition commits at once, as [`Proposal`](crate::wire::group::Proposal) encodes it. Openraft
-/// does not look into it, and neither does the log.
+/// Payload of a Raft entry: an encoded [`Proposal`](crate::wire::group::Proposal) with everything
+/// that a partition commits in one batch. Opaque to openraft and to the log.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct EncodedProposal(pub Bytes);
 
-/// Tells a proposer that its entry is in the rows. What came of each write is known to whoever has built the group.
+/// Signals that an entry was applied. Carries no data, because the proposer computed each write's
+/// result when building the batch.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct EntryApplied;
 
-/// A partition as of one entry, as openraft sees it: it is read when it is sent, and in its place when openraft hears of it.
+/// Openraft's placeholder for a partition snapshot. The actual data is read when it is sent, and
+/// installed before openraft is notified.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct SnapshotData(pub Bytes);
 
@@ -41,7 +43,7 @@ pub(super) type Membership = openraft::Membership<RaftNodeId, NodeRole>;
 pub(super) type StorageError = openraft::StorageError<RaftNodeId>;
 pub(super) type StorageIoError = openraft::StorageIOError<RaftNodeId>;
 
-/// The leadership that a vote is for; none of the vote that every group begins with.
+/// Returns the epoch that a vote is for, or `None` for a group's initial vote.
 pub(super) fn epoch_of(vote: &Vote) -> Option<Epoch> {
     let leader = vote.leader_id.node_id.member()?;
     let term = vote.leader_id.term;

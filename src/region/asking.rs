@@ -1,4 +1,4 @@
-//! Asking other nodes of the region what this one does not hold or does not lead: who can be asked, and the way to them.
+//! Selects and calls other nodes in the region for partitions that this node does not hold or lead.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -23,24 +23,25 @@ use crate::ports::link::Connection;
 use crate::region::multi_raft::MultiRaft;
 use crate::wire::group::{Appended, GroupAnswer, GroupRequest};
 
-/// A member is slow when it still lacks an entry that another one has, which got it so much later.
+/// A member counts as slow if it is still missing an entry that another member has acknowledged,
+/// despite a head start of at least this long.
 const HEAD_START: Duration = Duration::from_millis(10);
 
-/// How long a leader that was deposed may take to say what became of what it was asked.
+/// Time allowed for a deposed leader to report the outcome of an in-flight request.
 const FAREWELL: Duration = Duration::from_millis(300);
 
-/// Nodes and partitions that they were asked for in vain.
+/// Node and partition pairs that have already been tried without success.
 pub type AskedInVain = BTreeSet<(NodeId, PartitionId)>;
 
-/// How a node is asked.
+/// Kind of a forwarded request, which determines its transport and when it is abandoned.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Asked {
-    /// For a write of a partition that it leads and that waits for nothing else: it goes with what groups ask each other, and must not
-    /// take their places for long.
+    /// A write to a partition that the target leads. It shares permits with Raft traffic, so it
+    /// must finish quickly and wait for nothing but the write.
     ToWrite(PartitionId),
-    /// For what only the leader of this partition knows.
+    /// A request that only the partition's leader can serve.
     AsLeader(PartitionId),
-    /// For what it holds.
+    /// A request that any replica can serve.
     AsHolder,
 }
 
@@ -52,9 +53,11 @@ fn decode_answer(node: NodeId, answer: &[u8]) -> Result<GroupAnswer, CallError> 
 }
 
 impl MultiRaft {
-    /// Who can be asked for a partition that is not here, beside those that it was asked of in vain: who leads it, then those who are to
-    /// have it, in their order. Where none of them is left, anybody else: while members are being changed, others may still have it.
-    /// Only of those that are heard.
+    /// Returns the reachable nodes to try for a partition that has no local replica, excluding
+    /// failed attempts. The leader comes first, followed by the planned replicas in order.
+    ///
+    /// If none of them remain, returns all other reachable nodes, which may still have a replica
+    /// during a membership change.
     pub fn left_to_ask(&self, partition: PartitionId, in_vain: &AskedInVain) -> Vec<NodeId> {
         let heard = self.others();
         let is_left = |node: &NodeId| heard.contains(node) && !in_vain.contains(&(*node, partition));
@@ -68,14 +71,15 @@ impl MultiRaft {
         found
     }
 
-    /// The nodes that are to vote for a partition. What a majority of them has survives with it.
+    /// Returns the planned voters of a partition. Data stored on a majority of them is as durable
+    /// as the partition.
     pub(crate) fn planned_voters(&self, partition: PartitionId) -> Vec<NodeId> {
         let state = self.lock();
         let voters = state.plan.order(partition).iter();
         voters.map(|member| member.node).collect()
     }
 
-    /// Anybody else that is heard.
+    /// Returns the other reachable nodes in the region.
     pub(crate) fn others(&self) -> Vec<NodeId> {
         let now = self.now();
         let state = self.lock();
@@ -87,8 +91,8 @@ impl MultiRaft {
             .collect()
     }
 
-    /// Few nodes that can be asked for all of the partitions, beside what was in vain; or the partitions that nobody is left to be
-    /// asked for.
+    /// Selects a small set of nodes that together serve all `wanted` partitions, excluding failed
+    /// attempts. On failure, returns the partitions that have no candidates left.
     pub fn cover(
         &self,
         wanted: PartitionSet,
@@ -102,12 +106,13 @@ impl MultiRaft {
         self.connections.get().ok_or_else(starts)
     }
 
-    /// The connection to another node of the region, for streams.
+    /// Returns the connection to another node in the region, for opening streams.
     pub(crate) fn connection(&self, node: NodeId) -> Result<Arc<dyn Connection>, CallError> {
         self.connections()?.connection(node)
     }
 
-    /// Asks another node about the group of a partition; of the region's, where it is about none.
+    /// Sends a request to a partition's group on another node. Requests that concern no partition
+    /// use the region group.
     pub(super) async fn ask_group(
         &self,
         node: NodeId,
@@ -119,8 +124,9 @@ impl MultiRaft {
         decode_answer(node, &connections.call(node, partition, body, timeout).await?)
     }
 
-    /// Sends entries of a group that this node leads to a member, up to `last`. Where a majority has them without it and nobody waits for them
-    /// there, they are [held back](super::commit_index::CommitIndexQueue::hold) first.
+    /// Replicates the entries through `last` to a follower. They are first
+    /// [delayed](super::commit_index::CommitIndexQueue::hold) if the follower is not needed for a
+    /// quorum and no request on it is waiting for them.
     pub(super) async fn send_entries(
         &self,
         member: MemberId,
@@ -130,9 +136,10 @@ impl MultiRaft {
         timeout: Duration,
     ) -> Result<GroupAnswer, CallError> {
         let (connections, body) = (self.connections()?, entries.encode());
-        // `>=`: who lacks so much is behind, and would hold room for it longer.
+        // A large batch means that the follower is lagging, and a delay would also tie up its
+        // buffer for longer.
         let is_urgent = body.len() >= limits::CALL_PLACE_BYTES;
-        // Those that make a majority without this member, if it can wait.
+        // The members that form a quorum without this follower, if it can be delayed.
         let others = self.needed(partition);
         let others = others.filter(|others| !is_urgent && !others.contains(&member));
         let asked_at = Instant::now();
@@ -141,7 +148,7 @@ impl MultiRaft {
         }
         let answer = connections.call(member.node, partition, body, timeout);
         let answer = decode_answer(member.node, &answer.await?)?;
-        // `>=`: they have had the entries for so long.
+        // The quorum members were sent the entries at least this long ago.
         if let Some(others) = others
             && asked_at.elapsed() >= HEAD_START
             && matches!(answer, GroupAnswer::Appended(Appended::All))
@@ -151,7 +158,7 @@ impl MultiRaft {
         Ok(answer)
     }
 
-    /// Whom this leader needs to agree on an entry; none for everybody.
+    /// Returns the fastest followers that complete a quorum, or `None` if all are needed.
     fn needed(&self, partition: PartitionId) -> Option<Vec<MemberId>> {
         let now = self.now();
         let state = self.lock();
@@ -160,7 +167,8 @@ impl MultiRaft {
         voters.needed(self.own, order)
     }
 
-    /// A member has an entry that it has got later than those that were needed. Who of them still lacks it is not waited for next time.
+    /// Handles a delayed follower acknowledging `entry`. Marks the `needed` members that are still
+    /// missing it as slow, so that the next quorum avoids them.
     fn note_overtaken(&self, partition: PartitionId, entry: RaftIndex, mut needed: Vec<MemberId>) {
         let Some(group) = self.group(partition) else {
             return;
@@ -173,13 +181,13 @@ impl MultiRaft {
         }
     }
 
-    /// Lets another node answer a [`PeerRequest`](crate::wire::requests::PeerRequest), of which these are the bytes, whether it is heard or
-    /// not.
+    /// Sends an encoded [`PeerRequest`](crate::wire::requests::PeerRequest) to a node, even if the
+    /// failure detector suspects it.
     async fn ask_node(&self, node: NodeId, request: Bytes, timeout: Duration) -> Result<Bytes, CallError> {
         self.connections()?.ask(node, request, timeout).await
     }
 
-    /// What the future gives, unless the node that it waits for falls silent before.
+    /// Awaits a future, or returns `None` if `node` becomes unreachable first.
     async fn while_heard<T>(&self, node: NodeId, asking: impl Future<Output = T>) -> Option<T> {
         let is_silent = || {
             let now = self.now();
@@ -198,8 +206,9 @@ impl MultiRaft {
         }
     }
 
-    /// The same as [`Self::ask_node`], of a node that others can stand in for. A leader is given up soon after another one leads, and who
-    /// is asked for what it holds when it is not heard any more.
+    /// Like [`Self::ask_node`], but gives up early to allow failover. A call to a leader is
+    /// abandoned shortly after leadership changes, and a call to a replica when the node becomes
+    /// unreachable.
     pub(crate) async fn call(
         &self,
         node: NodeId,
@@ -226,7 +235,8 @@ impl MultiRaft {
         if let Some(answered) = self.while_leading(partition, node, calling.as_mut()).await {
             return answered;
         }
-        // It may have handed over in order, and says so; or it is gone, and nobody knows what it has still done.
+        // After a graceful transfer, the old leader still responds. If it has failed, the outcome
+        // is unknown.
         tokio::time::timeout(FAREWELL, calling).await.unwrap_or_else(|_| {
             let reason = format!(
                 "{node} stopped responding while handling the request; another node is now the leader"
@@ -235,7 +245,7 @@ impl MultiRaft {
         })
     }
 
-    /// The highest stamp of an own commit that any node of the region which is heard has.
+    /// Returns the highest timestamp of this region's commits on any other reachable node.
     pub async fn own_through_anywhere(&self) -> Hlc {
         let timeout = Duration::from_millis(limits::REQUEST_TIMEOUT_MS_DEFAULT);
         let asking = self.others().into_iter().map(|node| async move {
@@ -248,7 +258,7 @@ impl MultiRaft {
         join_all(asking).await.into_iter().max().unwrap_or_default()
     }
 
-    /// Another node lets this one answer.
+    /// Executes a request forwarded by another node in the region.
     pub(super) async fn answer_call(&self, from: NodeId, request: &[u8]) -> Result<Bytes, AnswerError> {
         let region = self.context.identity.region;
         question::execute(&self.context, PeerNode { region, node: from }, request).await

@@ -1,4 +1,5 @@
-//! A node that hangs, as a frozen process does, keeps no request waiting that another node can answer.
+//! Tests that a hung node, such as a frozen process, does not block requests that another node can
+//! serve.
 
 use std::sync::Arc;
 
@@ -13,7 +14,7 @@ use crate::region::peers::RegionPeers;
 use crate::replication::kit_test::{P, TestNode, next_message};
 use crate::wire::messages::{CallAnswer, CallRequest, Message};
 
-/// The first node of three, and what it asks the others.
+/// The first of three nodes, with the remote ends of its peer connections.
 struct Asker {
     node: TestNode,
     raft: Arc<MultiRaft>,
@@ -55,7 +56,7 @@ impl Asker {
     }
 }
 
-/// The next short request to a node, if one comes soon.
+/// Receives the next small request sent to a node. Panics if none arrives promptly.
 async fn asked(node: &mut OtherEnd) -> CallRequest {
     match next_message(&mut node.calls).await {
         Some(Message::Requests(mut requests)) => requests.remove(0),

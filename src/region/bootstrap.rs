@@ -1,6 +1,6 @@
-//! The bootstrap of a region of several nodes over the connections between them (decision 0018). The decisions are those of
-//! [`Bootstrap`](crate::model::agreement::bootstrap); here the others are asked and answered, and what must be durable is
-//! written before anything else happens.
+//! Bootstraps a multi-node region over its peer connections (decision 0018).
+//! [`Bootstrap`](crate::model::agreement::bootstrap) makes the decisions. This module exchanges the
+//! messages and persists each state before acting on it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, OnceLock};
@@ -27,43 +27,43 @@ use crate::wire::bootstrap::encode_bootstrap;
 use crate::wire::keys::meta;
 use crate::wire::messages::Message;
 
-/// How long the answer to one question is waited for: it may need an fsync. Later it would be too old to count.
+/// Timeout for a bootstrap query, which may need an fsync. A later response would be too stale to
+/// use.
 const TIMEOUT: Duration = Duration::from_millis(limits::BOOTSTRAP_ANSWER_MS_MAX);
 
-/// What the bootstrap works with.
+/// Inputs and dependencies of the bootstrap.
 pub(crate) struct BootstrapParts {
     pub(crate) own: MemberId,
-    /// The nodes of its region by configuration, this one among them; several.
+    /// All configured nodes in the region, including this node. At least two.
     pub(crate) nodes: BTreeSet<NodeId>,
-    /// What its disk holds of the bootstrap.
+    /// Persisted bootstrap state.
     pub(crate) stored: BootstrapState,
     pub(crate) clock: Arc<dyn Clock>,
     pub(crate) committer: Arc<dyn Committer>,
-    /// The connections to the others.
     pub(crate) peers: PeerConnections,
 }
 
-/// Where others are told what this node knows of the bootstrap of their region.
+/// Handle for serving this node's bootstrap state to peers.
 pub(super) struct BootstrapHandle {
     questions: mpsc::Sender<Question>,
-    /// The answer to everybody, from when the region is bootstrapped.
+    /// Response to all queries once the bootstrap is complete.
     final_answer: Arc<OnceLock<BootstrapAnswer>>,
 }
 
-/// Another node asks.
+/// A bootstrap query from a peer.
 struct Question {
     by: MemberId,
     answer: oneshot::Sender<BootstrapAnswer>,
 }
 
-/// The questions of others, for [`bootstrap_region`] to answer.
+/// Queue of peer queries, served by [`bootstrap_region`].
 pub(crate) struct BootstrapQuestions {
     queue: mpsc::Receiver<Question>,
     final_answer: Arc<OnceLock<BootstrapAnswer>>,
 }
 
 impl BootstrapHandle {
-    /// A handle, and the questions that are asked by it. In a region of one node nobody asks, and nobody need answer.
+    /// Creates a handle and its query queue. Neither is used in a single-node region.
     pub(super) fn open() -> (Self, BootstrapQuestions) {
         let (questions, queue) = mpsc::channel(limits::BOOTSTRAP_QUESTIONS_MAX);
         let final_answer = Arc::new(OnceLock::new());
@@ -74,7 +74,8 @@ impl BootstrapHandle {
         (handle, BootstrapQuestions { queue, final_answer })
     }
 
-    /// What this node answers to another one; none when it stops, or was refused. Dropped when the asker is gone.
+    /// Returns the response to a peer's query, or `None` if this node is shutting down or was
+    /// rejected. The future is dropped if the peer stops waiting.
     pub(super) async fn ask(&self, by: MemberId) -> Option<BootstrapAnswer> {
         if let Some(answer) = self.final_answer.get() {
             return Some(answer.clone());
@@ -86,28 +87,30 @@ impl BootstrapHandle {
         {
             return Some(answer);
         }
-        // It may have been given just now.
+        // The bootstrap may have just completed.
         self.final_answer.get().cloned()
     }
 }
 
-/// Why a node's region is not bootstrapped, or not with it.
+/// Failure to bootstrap or join a region.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum BootstrapRegionError {
-    /// It must not go on.
+    /// The bootstrap protocol rejected this node.
     #[error(transparent)]
     Refused(#[from] BootstrapError),
-    /// Its disk does not take the record.
+    /// The bootstrap state could not be persisted.
     #[error(transparent)]
     Store(#[from] StoreError),
 }
 
-/// Waits until the region is bootstrapped and all of its nodes have the record on their disks, which it is on this node's, too;
-/// bootstraps it, where this node is the one to do so. Where it is in use already, waits until it has this node. From then on the handle
-/// answers by itself. May be dropped at any point: whoever calls it again with what is stored then goes on.
+/// Waits until every node in the region, including this node, has persisted the bootstrap record.
+/// Starts the bootstrap if this node is the initiator. If the region is already running, waits
+/// until this node is added. Afterward, the handle responds to queries directly.
+///
+/// Cancel safe: calling it again with the stored state resumes the bootstrap.
 ///
 /// # Errors
-/// [`BootstrapRegionError`]. Others get no answers then.
+/// Returns [`BootstrapRegionError`] on failure, after which peers receive no responses.
 pub(crate) async fn bootstrap_region(
     parts: BootstrapParts,
     questions: BootstrapQuestions,
@@ -123,7 +126,7 @@ pub(crate) async fn bootstrap_region(
     running.run(questions).await
 }
 
-/// The end of one question of this node.
+/// Result of a query sent by this node.
 struct Asked {
     node: NodeId,
     asked_at: Tick,
@@ -133,9 +136,9 @@ struct Asked {
 struct Running {
     parts: BootstrapParts,
     bootstrap: Bootstrap,
-    /// When it was last said for whom this node waits.
+    /// Time of the last progress log message.
     told: Option<Tick>,
-    /// Whom this node is asking. Its questions end with the set of tasks.
+    /// Peers with a query in flight. Dropping the task set cancels the queries.
     under_way: BTreeSet<NodeId>,
     asking: JoinSet<Asked>,
 }
@@ -143,14 +146,14 @@ struct Running {
 impl Running {
     async fn run(mut self, mut questions: BootstrapQuestions) -> Result<OwnMembership, BootstrapRegionError> {
         let mut rounds = interval(Duration::from_millis(limits::BOOTSTRAP_ASK_INTERVAL_MS));
-        // Rounds that were missed would all ask the same.
+        // Catching up on missed ticks would only send duplicate queries.
         rounds.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
             let clock = &self.parts.clock;
             match self.bootstrap.step(clock.tick(), clock.now())? {
                 Step::Done(membership) => {
                     let answer = self.answer(self.parts.own).await?;
-                    // Nobody else sets it.
+                    // This is the only writer.
                     let _ = questions.final_answer.set(answer);
                     return Ok(membership);
                 }
@@ -161,11 +164,12 @@ impl Running {
                 Step::Wait(waiting) => self.tell(&waiting),
             }
             tokio::select! {
-                // In order, so that a simulated run can be repeated; each node asks one question at a time.
+                // A fixed order keeps simulations deterministic. No branch starves, since each node
+                // sends one query at a time.
                 biased;
                 Some(question) = questions.queue.recv() => {
                     let answer = self.answer(question.by).await?;
-                    // Whoever has asked may be gone.
+                    // The peer may have stopped waiting.
                     let _ = question.answer.send(answer);
                 }
                 Some(asked) = self.asking.join_next() => self.take_answer(asked),
@@ -174,7 +178,7 @@ impl Running {
         }
     }
 
-    /// The answer to a question, and whatever must be durable before it.
+    /// Returns the response to a query, first persisting any state that it depends on.
     async fn answer(&mut self, by: MemberId) -> Result<BootstrapAnswer, StoreError> {
         loop {
             match self.bootstrap.asked(by) {
@@ -244,11 +248,10 @@ impl Running {
         Ok(())
     }
 
-    /// Says for whom this node waits, not all the time.
+    /// Logs the nodes that the bootstrap is waiting for. Rate limited.
     fn tell(&mut self, waiting: &BTreeMap<NodeId, Waiting>) {
         let now = self.parts.clock.tick();
         let interval_ms = limits::BOOTSTRAP_LOG_INTERVAL_MS;
-        // `<`: after exactly the interval it is time.
         if self.told.is_some_and(|told| now.millis_since(told) < interval_ms) {
             return;
         }
@@ -262,11 +265,11 @@ impl Running {
     }
 }
 
-/// Asks one node; none if it does not answer.
+/// Queries a node's bootstrap state. Returns `None` if there is no valid response.
 async fn ask(connection: &dyn Connection, node: NodeId) -> Option<BootstrapAnswer> {
     let answer = timeout(TIMEOUT, ask_on(connection)).await;
     match answer {
-        // Each speaks for itself.
+        // A node may only report its own state.
         Ok(Ok(answer)) => (answer.member.node == node).then_some(answer),
         Ok(Err(error)) => {
             tracing::debug!(%node, %error, "bootstrap query to a peer failed");

@@ -1,8 +1,10 @@
-//! Telling other nodes what was agreed on in the groups that this one leads, and holding back entries that are agreed on without them.
+//! Batches commit index notifications to followers, and delays entries for followers that are not
+//! needed for a quorum.
 //!
-//! One message to each node is under way at a time, and there is a pause after it. What is agreed on meanwhile waits for the next one, of each
-//! group only the last: a node that is idle hears at once, and a busy one of many groups with one message. Entries that somebody waits for on
-//! that node go at once.
+//! At most one notification per node is in flight, followed by a pause. Updates in the meantime are
+//! coalesced to the latest index per group. An idle node is therefore notified immediately, while a
+//! busy node receives one message for many groups. Entries that a request on the follower is
+//! waiting for are sent immediately.
 
 use std::collections::BTreeMap;
 use std::pin::pin;
@@ -22,49 +24,54 @@ use crate::raft::GroupNetwork as _;
 use crate::region::multi_raft::MultiRaft;
 use crate::wire::group::{CommittedUpto, GroupAnswer, GroupRequest};
 
-/// How long a node may take with one message. Then openraft asks it, group by group.
+/// Timeout for a notification. After a timeout, openraft contacts the node separately for each
+/// group.
 const TIMEOUT: Duration = Duration::from_millis(600);
 
-/// The pause after a message: other nodes apply entries so much later where nobody asks them, and up to twice as much those that were held
-/// back. Reads at `eventual` show that, and whoever waits on such a node for a change of another region.
-/// Each message costs as much as one with an entry: of three nodes there are six pairs, and with 20 ms one client alone caused nearly
-/// one such message for each of its writes.
+/// Pause between notifications to a node.
+///
+/// Unless a request is waiting, followers apply entries up to this much later, or twice as much for
+/// delayed entries. The lag is visible to `eventual` reads and to clients waiting on a follower for
+/// a change from another region.
+///
+/// A notification costs as much as an append, and three nodes form six directed pairs. At 20 ms, a
+/// single client caused nearly one notification per write.
 const PAUSE: Duration = Duration::from_millis(50);
 
-/// What waits for one member.
+/// Commit indexes queued for one member.
 #[derive(Debug, Default)]
 struct Due {
     told: BTreeMap<PartitionId, CommittedUpto>,
-    /// Somebody waits for some of it there.
+    /// Whether a request on the member is waiting for any of these commit indexes.
     is_awaited: bool,
 }
 
 #[derive(Debug, Default)]
 struct Waiting {
-    /// There is an entry for a member while somebody tells it.
+    /// Contains a member exactly while its sender task is running.
     due: BTreeMap<MemberId, Due>,
-    /// Entries that a node waits for, of which it was not told since.
+    /// Indexes that a node is waiting for and has not yet been notified of.
     awaited: BTreeMap<(NodeId, PartitionId), RaftIndex>,
-    /// Entries that are held back: they go when this is dropped.
+    /// Delayed appends. Dropping a sender releases its append.
     held: BTreeMap<(NodeId, PartitionId), oneshot::Sender<()>>,
-    /// When those go that nobody waits for.
+    /// Deadline at which all remaining delayed appends are released.
     held_until: Option<Instant>,
 }
 
-/// What other nodes are still to be told.
+/// Commit index notifications waiting to be sent.
 #[derive(Debug, Default)]
 pub(super) struct CommitIndexQueue {
     waiting: Mutex<Waiting>,
-    /// Something is awaited that can be told.
+    /// Notified when an awaited commit index is ready to send.
     changed: Notify,
 }
 
 impl CommitIndexQueue {
-    /// Adds something to be told; whether somebody must begin to tell.
+    /// Queues a notification. Returns whether the caller must start a sender task for `member`.
     fn add(&self, member: MemberId, committed: CommittedUpto) -> bool {
         let mut waiting = self.waiting.lock();
         let place = (member.node, committed.partition);
-        // `<=`: the entry itself was agreed on.
+        // The commit index is inclusive.
         let awaited = waiting.awaited.get(&place);
         let is_awaited = awaited.is_some_and(|index| *index <= committed.upto.index);
         if is_awaited {
@@ -73,7 +80,8 @@ impl CommitIndexQueue {
         let begins = !waiting.due.contains_key(&member);
         let due = waiting.due.entry(member).or_default();
         due.is_awaited |= is_awaited;
-        // What comes later replaces what was to be told before: there is one leader of a group on this node, which tells in order.
+        // Overwriting is safe because the group's only local leader reports its commit indexes in
+        // order.
         due.told.insert(committed.partition, committed);
         drop(waiting);
         if is_awaited {
@@ -82,8 +90,9 @@ impl CommitIndexQueue {
         begins
     }
 
-    /// A node waits for an entry. Where it has heard of that, it hears at once of the next one: who reads a partition there will read it
-    /// again.
+    /// Expedites the entry that `node` is waiting for. If its notification was already sent,
+    /// expedites the next one instead, since a client reading the partition on that node is likely
+    /// to read it again.
     fn hurry(&self, node: NodeId, partition: PartitionId, index: RaftIndex) {
         let mut waiting = self.waiting.lock();
         waiting.held.remove(&(node, partition));
@@ -103,8 +112,9 @@ impl CommitIndexQueue {
         self.changed.notify_waiters();
     }
 
-    /// Holds entries back for a [`PAUSE`] at most, unless the node waits for one. Those of all groups go at the same moment, so that they
-    /// share a message and an fsync. What a group appends meanwhile becomes one request, the next.
+    /// Delays an append by up to [`PAUSE`], unless the node is waiting for an entry. All groups are
+    /// released together, so that they share a message and an fsync. Entries appended in the
+    /// meantime are batched into the next request.
     pub(super) async fn hold(&self, node: NodeId, partition: PartitionId) {
         let (release, released) = oneshot::channel();
         let until = {
@@ -117,15 +127,15 @@ impl CommitIndexQueue {
             let until = waiting.held_until.filter(|until| *until > now);
             *waiting.held_until.insert(until.unwrap_or(now + PAUSE))
         };
-        // Either it is over, or somebody waits.
+        // Proceed at the deadline or when expedited.
         let _ = timeout_at(until, released).await;
     }
 
-    /// Waits until a member waits for something that it can be told.
+    /// Waits until a commit index that `member` is waiting for is ready to send.
     async fn awaited(&self, member: MemberId) {
         loop {
             let mut changed = pin!(self.changed.notified());
-            // Before the look: a change after it is not missed.
+            // Register before checking, so that no change is missed.
             changed.as_mut().enable();
             let is_awaited = |waiting: &Waiting| waiting.due.get(&member).is_some_and(|due| due.is_awaited);
             if is_awaited(&self.waiting.lock()) {
@@ -135,7 +145,8 @@ impl CommitIndexQueue {
         }
     }
 
-    /// What is to be told next; with nothing left the one who tells has done.
+    /// Takes the next batch for `member`. Returns `None` if nothing is queued, in which case the
+    /// sender task must exit.
     fn take(&self, member: MemberId) -> Option<Vec<CommittedUpto>> {
         let mut waiting = self.waiting.lock();
         let due = std::mem::take(waiting.due.get_mut(&member)?);
@@ -148,30 +159,32 @@ impl CommitIndexQueue {
 }
 
 impl MultiRaft {
-    /// A node is about to wait for an entry of a group that this one leads.
+    /// Expedites replication of an entry that `node` is about to wait for, in a group that this
+    /// node leads.
     pub fn hurry(&self, node: NodeId, partition: PartitionId, index: RaftIndex) {
         self.commit_indexes.hurry(node, partition, index);
     }
 
-    /// A node has this one make a write, and will wait for it.
+    /// Expedites the next entry for a node that forwarded a write and will wait for it to be
+    /// applied.
     pub(super) fn will_wait(&self, node: NodeId, partition: PartitionId) {
         let applied = self.context.partitions.read(partition, |view| view.raft_applied);
         let next = RaftIndex(applied.0 + 1);
         self.commit_indexes.hurry(node, partition, next);
     }
 
-    /// See [`GroupNetwork::tell`](crate::raft::GroupNetwork::tell).
+    /// Implements [`GroupNetwork::tell`](crate::raft::GroupNetwork::tell).
     pub(super) fn tell_committed(&self, member: MemberId, committed: CommittedUpto) {
         if !self.commit_indexes.add(member, committed) {
             return;
         }
-        // None means that the node stops: it tells nobody anything any more.
+        // `None` during shutdown, when no more notifications are sent.
         if let Some(raft) = self.shared() {
             tokio::spawn(tell(raft, member));
         }
     }
 
-    /// Another node tells what was agreed on in groups that it leads.
+    /// Handles a batch of commit indexes for the groups that `from` leads.
     pub(super) async fn answer_committed(
         &self,
         from: NodeId,
@@ -193,7 +206,7 @@ impl MultiRaft {
 
 async fn tell(raft: Arc<MultiRaft>, member: MemberId) {
     loop {
-        // What other groups are about to say goes with it.
+        // Let other groups add their notifications to the batch.
         tokio::task::yield_now().await;
         let Some(told) = raft.commit_indexes.take(member) else {
             return;
@@ -203,11 +216,11 @@ async fn tell(raft: Arc<MultiRaft>, member: MemberId) {
             .map(|committed| (committed.partition, committed.upto.index))
             .collect();
         let request = GroupRequest::Committed(told);
-        // Of no group: none stands for all.
+        // The request spans groups, so the partition ID is a placeholder.
         let answer = raft.ask(member, PartitionId(0), request, TIMEOUT).await;
         let refused = match answer {
             Ok(GroupAnswer::NotTaken(refused)) => Some(refused),
-            // It is told again, by openraft, when it can be reached.
+            // Openraft resends the commit index once the member is reachable.
             Ok(_) | Err(_) => None,
         };
         for (partition, upto) in upto {
@@ -218,7 +231,7 @@ async fn tell(raft: Arc<MultiRaft>, member: MemberId) {
                 group.was_told(member, upto, has_taken);
             }
         }
-        // Either it is over, or somebody waits.
+        // The pause ends early if a request is waiting.
         let _ = timeout(PAUSE, raft.commit_indexes.awaited(member)).await;
     }
 }

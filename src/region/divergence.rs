@@ -44,7 +44,7 @@ impl Divergence {
 }
 
 impl MultiRaft {
-    /// Offers each diverged replica to its leader, and schedules those that can now be dropped.
+    /// Offers each diverged replica to its leader, and schedules resolved replicas to be dropped.
     pub(super) async fn resolve_divergences(&self) {
         let diverged: Vec<_> = {
             let state = self.lock();

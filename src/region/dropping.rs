@@ -1,10 +1,13 @@
-//! Copies go that this node has no part in any more.
+//! Drops the replicas of groups that this node no longer belongs to.
 //!
-//! A node that its own plan does not name asks the leader of the partition, who knows. If it is no member, its group stops, so that it
-//! acknowledges nothing from then on, and what it has on its way to the disk is waited for. Then it asks once more: it may have been
-//! taken in again while it still answered, and others may count on that. Only if it is still no member the copy goes
-//! ([`crate::storage::partition::Dropping`]). The group is started again in any case: with what is there, or empty, to hear from its
-//! leader if it is ever taken in again.
+//! If the local plan does not assign a partition to this node, the node checks with the partition's
+//! leader. If it is not a member, it stops the group so that it acknowledges nothing further, and
+//! waits for in-flight writes. It then checks again, because it may have been added back and
+//! counted toward a quorum before it stopped. The replica is deleted only if the node is still not
+//! a member ([`crate::storage::partition::Dropping`]).
+//!
+//! The group is restarted in either case. An empty group must keep running so that a leader can add
+//! the node again.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -26,22 +29,22 @@ use crate::storage::partition::{Dropping, SnapshotError};
 use crate::wire::keys::raft;
 use crate::wire::raft::{StoredVote, decode_vote};
 
-/// How often a node looks for copies that it should not have.
+/// Interval between checks for surplus replicas.
 const INTERVAL: Duration = Duration::from_secs(1);
-/// Copies that go at a time: their groups do not run meanwhile, and what is removed is work for the disk.
+/// Maximum number of replicas dropped concurrently. Each drop stops a group and causes disk load.
 const DROPPING_MAX: usize = 4;
-/// How often the leader is asked for the second time, which may have changed meanwhile.
+/// Maximum attempts at the second membership check, since the leader may have changed.
 const ASKED_MAX: usize = 20;
-/// Between two of these.
+/// Delay between retries while dropping a replica.
 const PAUSE: Duration = Duration::from_millis(100);
 
-/// Looks for copies that should go, for ever.
+/// Periodically finds surplus and diverged replicas and stops their groups. Never returns.
 pub(super) async fn tidy(raft: Arc<MultiRaft>) {
     loop {
         tokio::time::sleep(INTERVAL).await;
         raft.leave_unwanted().await;
         raft.resolve_divergences().await;
-        // The task that runs such a group goes on from there.
+        // Once a group stops, the task that runs it drops the replica.
         let stopping = raft
             .leaving()
             .into_iter()
@@ -51,8 +54,8 @@ pub(super) async fn tidy(raft: Arc<MultiRaft>) {
 }
 
 impl MultiRaft {
-    /// Partitions of which this node has something, and should have nothing by its plan. Who is to leave the region keeps what it has,
-    /// and so does who was removed.
+    /// Returns the partitions that have local data but are not assigned to this node. A node that
+    /// is leaving the region or has been removed keeps its data.
     fn surplus(&self) -> PartitionSet {
         let unplanned = {
             let state = self.lock();
@@ -69,7 +72,8 @@ impl MultiRaft {
         unplanned.iter().filter(has_something).collect()
     }
 
-    /// Begins to leave groups that do not have this node any more, by the word of their leaders; a few at a time.
+    /// Marks a limited number of groups for leaving, after their leaders confirm that this node is
+    /// no longer a member.
     async fn leave_unwanted(&self) {
         let surplus = self.surplus();
         if surplus.is_empty() {
@@ -88,19 +92,19 @@ impl MultiRaft {
         }
     }
 
-    /// The groups that this node is about to leave, as far as they run.
+    /// Returns the running groups that this node is about to leave.
     fn leaving(&self) -> Vec<Group> {
         let partitions = self.context.identity.partitions.ids();
         let leaving = partitions.filter(|partition| self.is_leaving(*partition));
         leaving.filter_map(|partition| self.group(partition)).collect()
     }
 
-    /// Whether this node is about to leave a group.
     pub(super) fn is_leaving(&self, partition: PartitionId) -> bool {
         self.lock().groups[usize::from(partition.0)].is_leaving
     }
 
-    /// The vote of the leader who says that this node is no member; none if it is one, or nobody says so.
+    /// Returns the vote of the leader that confirms the replica can be dropped. Returns `None` if
+    /// the replica is still needed or no leader responds.
     async fn told_to_leave(&self, partition: PartitionId) -> Option<StoredVote> {
         // A diverged replica is dropped although the node stays a member.
         let divergence = self.lock().groups[usize::from(partition.0)].divergence.take();
@@ -122,14 +126,14 @@ impl MultiRaft {
     }
 }
 
-/// Gives the copy of a partition up whose group does not run any more on this node, unless it is a member after all.
+/// Drops the replica of a stopped group, unless this node turns out to still be a member.
 pub(super) async fn give_up(raft: &MultiRaft, partition: PartitionId) {
     let (context, region) = (&raft.context, raft.context.identity.region);
     context.groups.set_going(partition, true);
-    // Whoever waits here for something that will not come asks elsewhere.
+    // Wake requests waiting on this replica so that they retry on another node.
     context.show_holding(partition);
     let handle = &raft.partitions[usize::from(partition.0)];
-    // An actor that has failed for good writes nothing more, either.
+    // A permanently failed actor has also stopped writing.
     while !handle.leave().await && !handle.is_abandoned() {
         tokio::time::sleep(PAUSE).await;
     }
@@ -154,7 +158,7 @@ pub(super) async fn give_up(raft: &MultiRaft, partition: PartitionId) {
     raft.lock().groups[usize::from(partition.0)].is_leaving = false;
 }
 
-/// Waits until everything that was handed to the committer has ended, one way or the other.
+/// Waits until every write submitted to the committer has succeeded or definitely failed.
 async fn wait_for_store(context: &NodeContext, partition: PartitionId) {
     while let Err(error) = flush(context).await {
         let region = context.identity.region;
@@ -163,13 +167,13 @@ async fn wait_for_store(context: &NodeContext, partition: PartitionId) {
     }
 }
 
-/// Removes a copy. After an error it may be gone in part, and has to be removed again.
+/// Deletes a replica. An error may leave it partially deleted, so the call must be retried.
 async fn remove(
     context: &NodeContext,
     partition: PartitionId,
     leader: StoredVote,
 ) -> Result<(), SnapshotError> {
-    // The runtime stops.
+    // The runtime is shutting down.
     let ended = |_| SnapshotError::from(StoreError::Closed);
     let store = Arc::clone(&context.store);
     let begun = context
@@ -192,7 +196,7 @@ async fn remove(
     }
 }
 
-/// By the committer: what it hands on can be cut off when the parts of the node are made anew.
+/// Writes through the committer, which can be fenced when the node's components are recreated.
 async fn write(context: &NodeContext, set: WriteSet, durability: Durability) -> Result<(), StoreError> {
     let (done, written) = oneshot::channel();
     let told = Box::new(move |result| drop(done.send(result)));

@@ -1,4 +1,5 @@
-//! Who is in the groups of the region, also in those that this node is not in: their leaders say so, which have it for sure.
+//! Collects authoritative group memberships from the leaders, including for groups that this node
+//! does not belong to.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -14,14 +15,14 @@ use crate::model::raft::RaftNodeId;
 use crate::region::multi_raft::MultiRaft;
 use crate::wire::group::{GroupAnswer, GroupRequest, LedGroup};
 
-/// How long a node may take to say who is in the groups that it leads.
+/// Timeout for querying the memberships of the groups that a node leads.
 const TIMEOUT: Duration = Duration::from_secs(1);
 
 impl MultiRaft {
-    /// The groups of these partitions that this node leads, beyond doubt.
+    /// Returns the memberships of the `wanted` groups that this node leads with a valid lease.
     pub(super) async fn led_groups(&self, wanted: PartitionSet) -> Vec<LedGroup> {
         let mut found = Vec::new();
-        // Another node may name what does not exist.
+        // A peer may request partitions that do not exist.
         let wanted = wanted.and(&PartitionSet::all(self.context.identity.partitions));
         for partition in wanted
             .iter()
@@ -30,7 +31,8 @@ impl MultiRaft {
             let Some(group) = self.group(partition) else {
                 continue;
             };
-            // The lease is looked at afterwards: until then nobody else can have changed who is in the group.
+            // Check the lease after the read, which proves that no other leader could have changed
+            // the membership.
             if let Some(led) = group.led().await
                 && self.context.groups.decides_by_lease(partition)
             {
@@ -40,7 +42,8 @@ impl MultiRaft {
         found
     }
 
-    /// The groups of these partitions by the word of their leaders, as far as they answer.
+    /// Fetches the memberships of the `wanted` groups from their leaders, omitting groups whose
+    /// leader does not respond.
     pub(super) async fn ask_groups(&self, wanted: PartitionSet) -> Vec<LedGroup> {
         let mut asked: BTreeMap<NodeId, PartitionSet> = BTreeMap::new();
         for partition in wanted.iter() {
@@ -64,7 +67,8 @@ impl MultiRaft {
         join_all(asking).await.into_iter().flatten().collect()
     }
 
-    /// Whether none of these nodes is in any group but that of the region, by the word of all leaders.
+    /// Returns whether all leaders confirm that `members` have left every group except the region
+    /// group.
     pub(super) async fn have_left(&self, members: &BTreeSet<MemberId>) -> bool {
         let mut others = PartitionSet::all(self.context.identity.partitions);
         others.remove(REGION_GROUP);
@@ -73,14 +77,15 @@ impl MultiRaft {
         told.len() == others.len() && !told.iter().any(is_in)
     }
 
-    /// The nodes that are members of the region, as far as this one knows.
+    /// Returns the region's member nodes according to the local plan.
     #[must_use]
     pub fn region_nodes(&self) -> Vec<NodeId> {
         let state = self.lock();
         state.plan.members().keys().map(|member| member.node).collect()
     }
 
-    /// All groups. Where no leader has answered, what this node knows has to do, if it is in the group.
+    /// Returns the membership of every group, falling back to local state if its leader does not
+    /// respond.
     async fn all_groups(&self) -> Vec<GroupMembers> {
         let all = PartitionSet::all(self.context.identity.partitions);
         let told = self.ask_groups(all).await;
@@ -95,7 +100,7 @@ impl MultiRaft {
         groups
     }
 
-    /// The nodes of the region, and how far the groups are on their way to what is wanted.
+    /// Returns the region's nodes and the progress of its groups toward the planned placement.
     pub async fn nodes_view(&self) -> NodesView {
         let groups = self.all_groups().await;
         let now = self.now();
@@ -151,7 +156,7 @@ impl MultiRaft {
     }
 }
 
-/// A group as its leader has told it; none where that is no group.
+/// Converts a leader's report into a membership. Returns `None` if its voter sets are invalid.
 fn members_of(led: &LedGroup) -> Option<GroupMembers> {
     let members = |set: &BTreeSet<RaftNodeId>| -> BTreeSet<MemberId> {
         set.iter().filter_map(RaftNodeId::member).collect()

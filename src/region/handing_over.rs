@@ -1,8 +1,9 @@
-//! Handing a group to the member that should lead it: before this node stops, and when that member is back or
-//! reaches nodes that this one does not.
+//! Transfers group leadership before this node shuts down, or when a preferred member returns or
+//! can reach nodes that this node cannot.
 //!
-//! The leader takes nothing new, waits until openraft's own rule lets others vote, frees everybody from their promises, and
-//! asks the next one to stand for election. It relies on no promise in this leadership any more, whatever comes of it.
+//! The leader stops accepting requests, waits for openraft's vote timeout, releases all members
+//! from their leases and has the successor start an election. Whatever the outcome, it never relies
+//! on a lease again in this epoch.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -13,13 +14,14 @@ use crate::raft::{Group, GroupNetwork as _, VOTE_TIMEOUT_MS};
 use crate::region::multi_raft::MultiRaft;
 use crate::wire::group::{GroupAnswer, GroupRequest};
 
-/// How long others may take to hear of it.
+/// Timeout for notifying a member of the transfer.
 const YIELD_TIMEOUT: Duration = Duration::from_millis(300);
-/// How long the next one may take to be elected.
+/// Time allowed for the successor to win the election.
 const ELECTION_TIMEOUT: Duration = Duration::from_secs(1);
 const POLL: Duration = Duration::from_millis(10);
 
-/// Hands a group over; where the next one is not elected, any other may be, this node included.
+/// Transfers leadership to `next`. If `next` is not elected, any member may be, including this
+/// node.
 pub(super) async fn hand_over(raft: Arc<MultiRaft>, group: Group, next: MemberId) {
     let partition = group.partition();
     let Some(epoch) = raft.begin_to_yield(partition) else {
@@ -36,7 +38,8 @@ pub(super) async fn hand_over(raft: Arc<MultiRaft>, group: Group, next: MemberId
         .into_iter()
         .map(|member| tell(&raft, member, partition, epoch, next.node));
     futures_util::future::join_all(telling).await;
-    // Last: it stands at once, and needs their votes.
+    // Notify the successor last, because it campaigns immediately and needs the other members'
+    // votes.
     tell(&raft, next, partition, epoch, next.node).await;
     let deadline = tokio::time::Instant::now() + ELECTION_TIMEOUT;
     while raft.leads_in(partition, epoch) {
@@ -44,7 +47,7 @@ pub(super) async fn hand_over(raft: Arc<MultiRaft>, group: Group, next: MemberId
             let (region, now) = (raft.context.identity.region, raft.now());
             raft.lock().liveness.declined(now, next);
             tracing::info!(%region, %partition, next = %next.node, "leadership transfer timed out; falling back to a regular election");
-            // In this leadership it has no leases any more.
+            // Step down, since this node can no longer hold a lease in this epoch.
             if !group.step_down(next).await {
                 raft.resume(&group, epoch);
             }
@@ -56,12 +59,12 @@ pub(super) async fn hand_over(raft: Arc<MultiRaft>, group: Group, next: MemberId
 
 async fn tell(raft: &MultiRaft, member: MemberId, partition: PartitionId, epoch: Epoch, next: NodeId) {
     let request = GroupRequest::Yield { epoch, next };
-    // Who does not hear of it is bound for a second more.
+    // A member that misses this stays bound by its lease for another second.
     let _ = raft.ask(member, partition, request, YIELD_TIMEOUT).await;
 }
 
 impl MultiRaft {
-    /// A leader has given up a group.
+    /// Handles a leader yielding a group. Campaigns if this node is the successor.
     pub(super) async fn answer_yield(
         &self,
         partition: PartitionId,

@@ -1,7 +1,10 @@
-//! Homes of namespaces in a region of several nodes (decision 0018, "Homes"): the leaders of partitions make the writes that
-//! rely on the region being the home, and say what a new home must have when all that they have begun has ended.
+//! Home region writes and handover in a multi-node region (decision 0018, "Homes"). Partition
+//! leaders execute the writes that require this region to be the namespace's home. During a
+//! handover, they drain those writes and report the version vectors that the new home region must
+//! reach.
 //!
-//! The order of steps is what it rests on, in both: see [`HomeWrites`](crate::model::agreement::HomeWrites).
+//! Both procedures depend on the order of their steps. See
+//! [`HomeWrites`](crate::model::agreement::HomeWrites).
 
 use std::time::Duration;
 
@@ -23,19 +26,24 @@ use crate::region::multi_raft::MultiRaft;
 use crate::region::requests::LEADER_PAUSE;
 use crate::wire::group::{GroupAnswer, GroupRequest};
 
-/// How long a leader tries to find out whether the region is the home, before it leaves it to whoever asks to try again: as long
-/// as a write counts as under way without need. Another leader of the configuration is elected in little more.
+/// Timeout for checking that this region is the home region, after which the caller must retry.
+/// Limits how long a blocked write counts as in flight. Electing a new leader for the configuration
+/// partition takes only slightly longer.
 const LOOK_TIMEOUT: Duration = Duration::from_secs(1);
-/// How long a leader may take to have finished, before it is asked again: it may not lead any more, and not know it.
+/// Timeout for one drain request. The request is then retried, since the leader may have been
+/// deposed without noticing.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
-/// How long whoever hands over asks for one partition, before it says what it waits for: longer than an election takes.
+/// Total time spent retrying one partition's drain before reporting what blocks it. Longer than an
+/// election.
 const ASKING_TIMEOUT: Duration = Duration::from_secs(5);
 
 impl MultiRaft {
-    /// Makes a write on this node, which leads its partition, if the region is the home of its namespace.
+    /// Executes a write on the partition's leader, provided that this region is the namespace's
+    /// home region.
     ///
     /// # Errors
-    /// [`RegionError::NotLeader`] and [`RegionError::NotHome`] where nothing was done; else what the partition answers.
+    /// After [`RegionError::NotLeader`] or [`RegionError::NotHome`], nothing was changed. Other
+    /// errors come from the partition.
     pub(super) async fn write_as_home(
         &self,
         partition: PartitionId,
@@ -44,11 +52,13 @@ impl MultiRaft {
     ) -> Result<WriteResult, RegionError> {
         let first = transaction.writes.first().expect("a transaction has a write");
         let namespace = first.namespace.clone();
-        // First of all: an epoch that begins after a hand-over has asked here begins after the home was given up.
+        // Read the epoch first. An epoch that starts after a handover drained this partition also
+        // starts after the region gave up the home role.
         let Some(epoch) = self.leads_now_in(partition) else {
             return Err(self.not_leader(partition));
         };
-        // Before the look: a hand-over that asks here after the look waits for this.
+        // Register before the home check, so that any drain arriving after the check waits for this
+        // write.
         let _under_way = self.context.homes.begin_write(partition, epoch);
         let looking = self.look_at_home(&namespace, PartitionScope::Partition(partition));
         match timeout(LOOK_TIMEOUT, looking).await {
@@ -60,7 +70,8 @@ impl MultiRaft {
             .await
     }
 
-    /// Finds out whether the region is the home of a namespace now: whatever was agreed on before this was called is seen.
+    /// Checks that this region is the namespace's home region, observing everything committed
+    /// before the call.
     async fn look_at_home(&self, namespace: &Namespace, scope: PartitionScope) -> Result<(), RegionError> {
         if !mutation::is_on(Mutation::LookAtOwnRows) {
             let configuration = self.context.home_partition(namespace);
@@ -76,9 +87,12 @@ impl MultiRaft {
         }
     }
 
-    /// What each of the partitions has when all has ended that this region has begun as the home of a namespace. That it is not the home any
-    /// more was agreed on before this is called. An error says what it waits for: at once when no majority of a group is heard, else after
-    /// some seconds.
+    /// Drains this region's in-flight home writes and returns each partition's resulting version
+    /// vector. The region must already have committed giving up the home role.
+    ///
+    /// # Errors
+    /// Reports what is blocking the drain: immediately if a group has no reachable quorum,
+    /// otherwise after a few seconds.
     pub async fn drained_vectors(
         &self,
         partitions: Vec<PartitionId>,
@@ -136,8 +150,8 @@ impl MultiRaft {
         }
     }
 
-    /// What a partition has that this node leads, when all has ended that it had begun there as the home of any namespace when this
-    /// was called.
+    /// Waits for the home writes currently in flight, for any namespace, in a partition that this
+    /// node leads. Returns the partition's version vector.
     async fn drain_home(&self, partition: PartitionId) -> Result<VersionVector, RegionError> {
         let epoch = self.leads_now_in(partition);
         let epoch = epoch.ok_or_else(|| self.not_leader(partition))?;
@@ -150,14 +164,16 @@ impl MultiRaft {
             return Ok(vector());
         }
         self.context.homes.wait_for_writes(partition, epoch).await;
-        // What clients have left to it that have gone, and what its disk did not take while others had it.
+        // Also wait for writes whose clients have disconnected, and for replicated writes that
+        // failed on the local disk.
         self.partitions[usize::from(partition.0)].drain().await?;
-        // Nobody leads it in a later epoch, or who does has begun after the home was given up. What others may have shown is here.
+        // Confirm leadership, so that any later leader starts after the home role was given up.
+        // Then apply everything that other members may have exposed to clients.
         let shown = self.read_index(partition).await;
         let shown = shown.map_err(|error| RegionError::unavailable(error.to_string()))?;
         self.wait_applied(partition, shown).await;
-        // Without a break, as far as that matters: it has applied what this node has begun earlier, before a restart of itself or the
-        // partition, if it serves now.
+        // If this node still serves in the same epoch, it has applied all its earlier writes,
+        // including those from before a node or partition restart.
         if self.leads_now_in(partition) != Some(epoch) {
             return Err(self.not_leader(partition));
         }

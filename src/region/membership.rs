@@ -1,5 +1,5 @@
-//! The members of the groups: how an operator changes the nodes of the region, and how the leaders of all groups follow. The
-//! decisions are in [`crate::model::agreement::membership`].
+//! Applies operator changes to the region's nodes and reconciles each group's membership with them.
+//! The decisions are made in [`crate::model::agreement::membership`].
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -17,34 +17,36 @@ use crate::region::multi_raft::MultiRaft;
 use crate::wire::group::{GroupAnswer, GroupRequest};
 use crate::wire::keys::{meta, raft};
 
-/// Groups in which nodes learn at the same time: each may have to send a whole partition.
+/// Maximum number of groups with learners catching up concurrently. Each may need to send a full
+/// snapshot.
 const LEARNING_MAX: usize = 4;
-/// How long the leader of the region's group may take to change a node.
+/// Timeout for a node change request to the region group's leader.
 const CHANGE_TIMEOUT: Duration = Duration::from_secs(10);
-/// How long a node may take to say who is in the region: it may have to ask the leader.
+/// Timeout for querying the region's members. The queried node may need to contact the leader.
 const MEMBERS_TIMEOUT: Duration = Duration::from_secs(2);
-/// How long one step of one group may take.
+/// Timeout for one membership step in one group.
 const STEP_TIMEOUT: Duration = Duration::from_secs(10);
-/// How long all attempts may take together.
+/// Overall timeout for a node change, including retries.
 const CHANGE_DEADLINE: Duration = Duration::from_secs(25);
-/// How long to wait before the next one is asked.
+/// Delay before retrying with the next leader.
 const LEADER_PAUSE: Duration = Duration::from_millis(100);
 
-/// A step that this node takes now, in a group that it leads.
+/// A membership step that is ready to run in a group that this node leads.
 pub(super) struct Due {
     group: Group,
     step: MembershipStep,
 }
 
 impl MultiRaft {
-    /// All members of a group.
+    /// Returns all members of a group.
     pub(super) fn members_of(&self, partition: PartitionId) -> Vec<MemberId> {
         let state = self.lock();
         let members = &state.groups[usize::from(partition.0)].members;
         members.nodes.keys().copied().collect()
     }
 
-    /// What is to be done in the groups that this node leads; [`carry_out`] does it.
+    /// Returns the next membership steps for the groups that this node leads. Run them with
+    /// [`carry_out`].
     pub(super) fn steps(&self) -> Vec<Due> {
         let (plan, led) = {
             let state = self.lock();
@@ -77,7 +79,6 @@ impl MultiRaft {
                     learning += 1;
                     false
                 }
-                // `<`: so many at a time.
                 MembershipStep::Learn(_) if learning < LEARNING_MAX => {
                     learning += 1;
                     true
@@ -102,8 +103,9 @@ impl MultiRaft {
         }
     }
 
-    /// From now on what this leader promises, and the lease that it has, need these voters' agreement, too. Whether all that
-    /// was promised before is known to them: only then may they decide alone.
+    /// Makes this leader's closed timestamps and lease also require a quorum of `voters`. Returns
+    /// whether that quorum has stored all previously closed timestamps, which is required before it
+    /// replaces the current voters.
     fn begin_vote(&self, partition: PartitionId, voters: &BTreeSet<MemberId>) -> bool {
         self.intend(partition, Some(voters.clone()));
         self.lock().groups[usize::from(partition.0)].is_promise_kept_by(voters)
@@ -113,13 +115,13 @@ impl MultiRaft {
         self.lock().groups[usize::from(partition.0)].change.is_under_way = is_under_way;
     }
 
-    // --- for operators
+    // --- Operator requests
 
-    /// Changes what a node is for, through whoever leads the region's group. What follows from it is done by the leaders of
-    /// all groups, in their time.
+    /// Changes a node's role through the region group's leader. The other groups' leaders then
+    /// adjust their memberships asynchronously.
     ///
     /// # Errors
-    /// [`ChangeNodeError`].
+    /// Returns [`ChangeNodeError`] if the change is rejected or its outcome is unknown.
     pub async fn change_node(&self, node: NodeId, change: NodeChange) -> Result<(), ChangeNodeError> {
         let changed = tokio::time::timeout(CHANGE_DEADLINE, self.try_change_node(node, change)).await;
         changed.unwrap_or_else(|_| {
@@ -135,7 +137,8 @@ impl MultiRaft {
                 .leader_of(REGION_GROUP)
                 .await
                 .map_err(|error| match was_asked {
-                    // Who says that it does not lead may have appended the change before it was deposed.
+                    // A node that responded with `NotLeader` may have appended the change before it
+                    // was deposed.
                     true => {
                         ChangeNodeError::Unknown("the leader was lost and no new leader is known".to_owned())
                     }
@@ -171,25 +174,27 @@ impl MultiRaft {
         }
     }
 
-    /// Who is in the region, if this node can say so for sure: as its leader, or when it has caught up with that.
+    /// Responds with the region's members if the local view is current: this node either holds the
+    /// leader lease or has caught up with the leader.
     pub(super) async fn answer_members(&self) -> GroupAnswer {
         let members = match self.group(REGION_GROUP) {
             _ if self.context.groups.decides_by_lease(REGION_GROUP) => self.lock().plan.members().clone(),
-            // The plan follows a moment later, and one that has just come has none.
+            // Read from the group, because the plan lags slightly and a newly added node has none.
             Some(group) if self.catch_up_with_leader(REGION_GROUP).await.is_ok() => {
                 group.status().members.nodes
             }
             _ => Members::new(),
         };
-        // Who does not find itself among them knows nothing of them.
+        // A membership that does not include this node is not authoritative.
         if !members.contains_key(&self.own) {
             return GroupAnswer::NotLeader(self.context.groups.leader(REGION_GROUP));
         }
         GroupAnswer::Members(members)
     }
 
-    /// Asks whether the region still has this node: whoever was away while it was removed hears of it from nobody. Those that
-    /// it knows may have left as well, so whoever answers is asked, the leader first as far as it is known.
+    /// Checks whether this node is still a member of the region. A node removed while offline is
+    /// never notified. Its known peers may also have left, so every configured node is tried,
+    /// starting with the last known leader.
     pub(super) async fn check_membership(&self) {
         let leader = self.context.groups.leader(REGION_GROUP);
         if leader == Some(self.own.node) {
@@ -222,7 +227,8 @@ impl MultiRaft {
         }
     }
 
-    /// After a restart nobody may be left that this node knows and could ask.
+    /// Persists whether this node was removed, because after a restart no known peer may be left to
+    /// query.
     fn store_expelled(&self, is_expelled: bool) {
         let key = meta::expelled();
         let stored = self.context.store.get(Family::Meta, &key);
@@ -231,17 +237,18 @@ impl MultiRaft {
             if is_expelled {
                 set.put(Family::Meta, &key, &[]);
             } else {
-                // Also from a full disk: else the node would believe after its next start that it is still removed.
+                // Must work on a full disk, or the node would still be marked as removed after a
+                // restart.
                 set.trim(Family::Meta, &key);
             }
-            // The next answer shows whether it was written.
+            // The next membership check retries the write if it failed.
             let done = Box::new(|_: Result<(), StoreError>| ());
             self.context.committer.submit(set, Durability::Synced, done);
         }
     }
 
-    /// For a node that was added: waits until it knows the region as that was when it came. It gets its copies while it serves: until
-    /// it has them, others answer for it.
+    /// Waits until a newly added node has caught up with the region group. The node receives its
+    /// replicas in the background and forwards requests until then.
     pub async fn catch_up(&self) {
         let region = self.context.identity.region;
         let applied = self.context.store.get(Family::Raft, &raft::applied(REGION_GROUP));
@@ -255,7 +262,7 @@ impl MultiRaft {
         tracing::info!(%region, "this node is serving requests while it receives its partition replicas");
     }
 
-    /// None where this node does not lead the region's group.
+    /// Applies a node change. Returns `None` if this node does not lead the region group.
     async fn change_node_here(
         &self,
         node: NodeId,
@@ -282,7 +289,8 @@ impl MultiRaft {
         }
     }
 
-    /// Which member is to get which role; none where it has it.
+    /// Validates a change and returns the member and its new role, or `None` if it already has that
+    /// role.
     fn role_after(
         &self,
         node: NodeId,
@@ -346,11 +354,11 @@ impl MultiRaft {
             .map(|other| other.node)
             .collect();
         let voters = left.len().min(factor);
-        // The others of a majority of voters must be there: at most so many may be missing.
+        // Even if all unreachable nodes vote in the same group, a quorum must remain.
         if silent.len() > (voters - 1) / 2 {
             return Err(ChangeNodeError::TooManySilent { node, silent });
         }
-        // One that is gone for good is no copy any more.
+        // An unreachable node no longer counts as a replica.
         if let NodeChange::Remove { fewer_copies: false } = change
             && left.len() < factor
             && !gone.contains(&member)
@@ -362,7 +370,7 @@ impl MultiRaft {
     }
 }
 
-/// Takes a step.
+/// Executes a membership step.
 pub(super) async fn carry_out(raft: Arc<MultiRaft>, due: Due) {
     let Due { group, step } = due;
     let partition = group.partition();
@@ -373,12 +381,12 @@ pub(super) async fn carry_out(raft: Arc<MultiRaft>, due: Due) {
                 if raft.begin_vote(partition, voters) {
                     group.set_voters(voters).await
                 } else {
-                    // They are told with the next heartbeats.
+                    // The new voters receive the closed timestamp with the next heartbeats.
                     Ok(())
                 }
             }
             MembershipStep::Forget(members) => {
-                // The region forgets a node when all groups have.
+                // Remove a node from the region group only after it has left all other groups.
                 if partition == REGION_GROUP && !raft.have_left(members).await {
                     return Ok(());
                 }
@@ -387,7 +395,8 @@ pub(super) async fn carry_out(raft: Arc<MultiRaft>, due: Due) {
             MembershipStep::None | MembershipStep::WaitFor(_) => Ok(()),
         }
     };
-    // Openraft leaves some of a leader that is deposed unanswered. What has become of it is seen in the next round.
+    // Openraft never completes some requests on a deposed leader. The next round observes the
+    // outcome.
     let done = tokio::time::timeout(STEP_TIMEOUT, taking).await;
     let done = done.unwrap_or(Err(ChangeError::NotLeader));
     raft.set_under_way(partition, false);

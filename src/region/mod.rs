@@ -1,23 +1,25 @@
-//! The nodes of this region, where it has several (decision 0018): a raft group for each partition, who leads and who votes, leases, and
-//! the bootstrap of the region.
+//! Coordination within a multi-node region (decision 0018): per-partition Raft groups, leadership,
+//! membership, leases and bootstrap.
 //!
-//! - [`asking`]: other nodes answer for partitions that this one does not hold or lead.
-//! - `dropping`: copies go that this node has no part in any more.
-//! - [`bootstrap`]: the nodes agree that there is a region, once.
-//! - `handing_over`: a group goes to the member that should lead it.
-//! - `homes`: writes that rely on the region being a home, and what a new home must have of them.
-//! - `multi_raft`: what a node has promised, and the decisions; `service`: what it says to other nodes and answers them.
-//! - `membership`: operators add, drain and remove nodes; the groups follow.
-//! - `pauses`: links that operators have paused, told to the other nodes.
-//! - `peers`: what the connections between the nodes are for: heartbeats, the bootstrap, requests.
-//! - `requests`: who leads a partition, its writes there, and how far reads must wait.
-//! - `recovery`, `divergence`: rejoining groups after a restart, and replacing replicas after a rollback.
-//! - `run`: the tasks that keep groups going.
-//! - `group_members`: who is in which group.
-//! - `commit_index`: how far groups have agreed, told to the other nodes.
-//! - `node_health`: how the other nodes are.
+//! - [`asking`]: forwards requests for partitions that this node does not hold or lead.
+//! - `dropping`: removes replicas that this node no longer needs.
+//! - [`bootstrap`]: one-time formation of the region.
+//! - `handing_over`: transfers leadership to the preferred member.
+//! - `homes`: home region writes, and draining them for a handover.
+//! - `multi_raft`: leases, votes and other state across all groups.
+//! - `service`: sends and handles group requests.
+//! - `membership`: adds, drains and removes nodes, and reconciles the groups.
+//! - `pauses`: propagates operator link pauses to the other nodes.
+//! - `peers`: serves heartbeats, bootstrap queries and requests on peer connections.
+//! - `requests`: leader lookup, writes and read indexes.
+//! - `recovery`, `divergence`: rejoining groups after a restart, and replacing replicas after a
+//!   rollback.
+//! - `run`: background tasks that drive the groups.
+//! - `group_members`: collects group memberships.
+//! - `commit_index`: batches commit index notifications.
+//! - `node_health`: polls the health of the other nodes.
 //!
-//! Must not know openraft, which is behind `raft`, nor decide by itself: the decisions are in `model/agreement`.
+//! This module must use openraft only through `raft`. Decision logic belongs in `model/agreement`.
 
 pub mod asking;
 pub mod bootstrap;

@@ -1,4 +1,5 @@
-//! Asking the other nodes of the region how they are, so that each can say how the region is.
+//! Polls the health of the other nodes in the region, so that any node can report the region's
+//! health.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -12,14 +13,14 @@ use crate::raft::GroupNetwork as _;
 use crate::region::multi_raft::MultiRaft;
 use crate::wire::group::{GroupAnswer, GroupRequest};
 
-/// How often they are asked: probes come as often.
+/// Polling interval, chosen to match the frequency of health probes.
 const INTERVAL: Duration = Duration::from_secs(1);
-/// How long a node may take to say it. What it has said before counts meanwhile.
+/// Timeout for a health request. The node's previous report applies in the meantime.
 const TIMEOUT: Duration = Duration::from_secs(1);
-/// Such requests are of no partition.
+/// Placeholder, since health requests do not concern a partition.
 const ANY_PARTITION: PartitionId = PartitionId(0);
 
-/// Asks all others, for ever.
+/// Periodically polls all peers. Never returns.
 pub(super) async fn ask_all(raft: Arc<MultiRaft>) {
     let mut rounds = interval(INTERVAL);
     rounds.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -36,7 +37,7 @@ async fn ask(raft: &MultiRaft, node: NodeId) {
     };
     let member = MemberId { node, incarnation };
     let asked = raft.ask(member, ANY_PARTITION, GroupRequest::Health, TIMEOUT);
-    // One that does not answer is not heard: that has signs of its own.
+    // Unresponsive nodes are reported separately by the failure detector.
     if let Ok(GroupAnswer::Health(health)) = asked.await {
         let context = &raft.context;
         context.health.heard(node, health, context.clock.tick());

@@ -1,5 +1,6 @@
-//! Telling the other nodes of the region which links operators have paused and resumed (decision 0018): once for each connection,
-//! and again when something is decided. So a node that was away hears of it when it is back, from whoever it meets first.
+//! Propagates operator link pauses and resumes within the region (decision 0018). The state is
+//! exchanged on every new connection and after every change, so a node that was offline catches up
+//! from the first peer it connects to.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -12,17 +13,17 @@ use crate::raft::GroupNetwork as _;
 use crate::region::multi_raft::MultiRaft;
 use crate::wire::group::{GroupAnswer, GroupRequest};
 
-/// How often connections are looked at that have come, and those asked again who have not answered.
+/// Interval for detecting new connections and retrying failed exchanges.
 const LOOK_INTERVAL: Duration = Duration::from_millis(500);
-/// How long a node may take to take it in.
+/// Timeout for one exchange.
 const TIMEOUT: Duration = Duration::from_secs(2);
-/// Such requests are of no partition.
+/// Placeholder, since pause requests do not concern a partition.
 const ANY_PARTITION: PartitionId = PartitionId(0);
 
-/// What a node was told, and on which connection.
+/// Connection number and pause state version of the last successful exchange with a node.
 type Told = (u64, u64);
 
-/// Keeps all nodes of the region at the same decisions; for ever.
+/// Keeps the pause state in sync across the region. Never returns.
 pub(super) async fn spread_pauses(raft: Arc<MultiRaft>) {
     let mut told: BTreeMap<NodeId, Told> = BTreeMap::new();
     let mut changed = raft.context.pauses.subscribe();
@@ -38,7 +39,7 @@ pub(super) async fn spread_pauses(raft: Arc<MultiRaft>) {
             async move { exchange(raft, node).await.then_some((node, seen)) }
         });
         told.extend(futures_util::future::join_all(asking).await.into_iter().flatten());
-        // Not ended before the node is.
+        // The channel stays open for the lifetime of the node.
         let _ = tokio::time::timeout(LOOK_INTERVAL, changed.changed()).await;
     }
 }
@@ -59,7 +60,7 @@ async fn exchange(raft: &MultiRaft, node: NodeId) -> bool {
 }
 
 impl MultiRaft {
-    /// Another node tells what it knows: what this one knows with it.
+    /// Merges a peer's pause state and responds with the result.
     pub(super) fn answer_pauses(&self, told: Vec<(crate::model::ids::RegionId, LinkPause)>) -> GroupAnswer {
         self.context.pauses.merge(&self.context, told);
         GroupAnswer::Pauses(self.context.pauses.all())

@@ -1,7 +1,8 @@
-//! What the connections to the other nodes of this region are for: they tell each other that they live, and bootstrap the region;
-//! from then on they ask for its groups.
+//! Serves connections within the region: heartbeats, bootstrap and, after that, Raft group
+//! requests.
 //!
-//! On the connection that it has dialled a node sends its heartbeats, on those that it has accepted it acknowledges (decision 0018).
+//! A node sends heartbeats on its outbound connections and acknowledges them on its inbound
+//! connections (decision 0018).
 
 use std::convert::Infallible;
 use std::sync::{Arc, OnceLock};
@@ -28,17 +29,17 @@ use crate::wire::group::GroupAnswer;
 use crate::wire::heartbeat::NodeHeartbeat;
 use crate::wire::messages::{Introduction, Message};
 
-/// What this node says to the others of its region, and answers them.
+/// Peer service for the other nodes in the local region.
 pub(crate) struct RegionPeers {
     clock: Arc<dyn Clock>,
     nodes: Arc<NodeTable>,
     partitions: PartitionCount,
     bootstrap: BootstrapHandle,
-    /// From when the region is bootstrapped and this node has them.
+    /// Set once the region is bootstrapped and the local groups exist.
     groups: OnceLock<Arc<MultiRaft>>,
 }
 
-/// Forgets a connection, however its session ends.
+/// Unregisters an inbound connection when its session ends.
 struct Accepted<'a> {
     nodes: &'a NodeTable,
     node: NodeId,
@@ -52,7 +53,8 @@ impl Drop for Accepted<'_> {
 }
 
 impl RegionPeers {
-    /// Of a node whose region may not be bootstrapped yet, and what others ask about that. The table is of the same nodes.
+    /// Creates the service and its queue of bootstrap queries. The region need not be bootstrapped
+    /// yet. `nodes` must list the peers that the service handles.
     pub(crate) fn open(
         clock: Arc<dyn Clock>,
         nodes: Arc<NodeTable>,
@@ -69,7 +71,7 @@ impl RegionPeers {
         (Arc::new(peers), questions)
     }
 
-    /// The region is bootstrapped and this node has its groups: requests are theirs from now on. Only the first call counts.
+    /// Starts routing requests to the groups after the bootstrap. Later calls have no effect.
     pub(crate) fn hand_over(&self, groups: Arc<MultiRaft>) {
         let _ = self.groups.set(groups);
     }
@@ -84,7 +86,7 @@ impl RegionPeers {
         sender: &mut dyn FrameSender,
     ) -> Result<Infallible, ConnectionError> {
         let mut heartbeats = interval(Duration::from_millis(HEARTBEAT_INTERVAL_MS));
-        // Heartbeats that were missed would all say the same.
+        // Catching up on missed ticks would only send duplicate heartbeats.
         heartbeats.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
             heartbeats.tick().await;
@@ -189,7 +191,7 @@ impl PeerService for RegionPeers {
         match first {
             Message::Question(asked) => match self.groups() {
                 Some(groups) => question::answer(groups.answer_call(theirs.node, &asked), stream).await,
-                // The asker may have given up.
+                // The caller may have stopped waiting.
                 None => drop(stream.sender.send(Message::Starting.encode()).await),
             },
             asked @ (Message::AskRows { .. } | Message::AskDigest { .. }) => {
@@ -197,11 +199,11 @@ impl PeerService for RegionPeers {
                     serve_rows::serve(&groups.context, theirs.region, asked, &mut stream).await;
                 }
             }
-            // A node that has nobody to answer, since it stops or was refused, ends the stream.
+            // A node that is shutting down or was rejected closes the stream without a response.
             Message::AskBootstrap => {
                 if let Some(mut answer) = self.bootstrap.ask(theirs.member()).await {
                     answer.members = self.groups().map(MultiRaft::members).unwrap_or_default();
-                    // An asker that has given up in between is no reason to give up the connection.
+                    // A canceled request is no reason to close the connection.
                     let _ = stream.sender.send(Message::Bootstrap(answer).encode()).await;
                 }
             }

@@ -122,8 +122,8 @@ impl MultiRaft {
         reports
     }
 
-    /// Returns how to rejoin a group and whether that starts a new incarnation, or `None` while more
-    /// reports are needed.
+    /// Returns how to rejoin a group and whether that starts a new incarnation, or `None` while
+    /// more reports are needed.
     fn decide(&self, group: &mut Pending, reachable: &BTreeSet<NodeId>) -> Option<(Rejoin, bool)> {
         if let Some(rejoin) = group.survey.rejoin().filter(|_| !self.forces_new_incarnation) {
             return Some((rejoin, false));
@@ -151,7 +151,8 @@ impl MultiRaft {
         let Some(group) = self.group(partition) else {
             return false;
         };
-        // Recovery would repair the loss that these two bugs cause, and hide them from the checkers.
+        // Recovery would repair the loss that these two bugs cause, and hide them from the
+        // checkers.
         let skipping = [
             Mutation::SkipRecovery,
             Mutation::ForgetVote,

@@ -1,4 +1,4 @@
-//! Who leads a partition, writes where this node does, and how far reads must wait.
+//! Leader lookup, writes on the leader, and read indexes.
 
 use std::time::Duration;
 
@@ -15,20 +15,20 @@ use crate::raft::NoAnswer;
 use crate::region::multi_raft::MultiRaft;
 use crate::wire::group::{GroupAnswer, GroupRequest};
 
-/// How long to wait before somebody else is asked, where nobody leads or the one who was asked does not.
+/// Delay before retrying when there is no leader or the contacted node is not the leader.
 pub(super) const LEADER_PAUSE: Duration = Duration::from_millis(20);
 
-/// What a write relies on.
+/// Precondition for executing a write.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Reliance {
-    /// Nothing but its partition.
+    /// This node only needs to lead the partition.
     Partition,
-    /// That this region is the home of its namespace.
+    /// This region must also be the namespace's home region.
     Home,
 }
 
 impl MultiRaft {
-    /// Makes a write of a partition that this node leads.
+    /// Executes a write to a partition that this node leads.
     pub async fn write(
         &self,
         reliance: Reliance,
@@ -48,10 +48,11 @@ impl MultiRaft {
         }
     }
 
-    /// Who leads a partition. Waits while nobody does, as long as a majority of its nodes can be heard; the caller bounds the time.
+    /// Returns the partition's leader, waiting for an election as long as a quorum is reachable.
+    /// The caller must apply a timeout.
     pub async fn leader_of(&self, partition: PartitionId) -> Result<NodeId, RegionError> {
         loop {
-            // What it hears of the others is none of its business any more.
+            // A removed node must not act on its view of the region.
             if let Some(reason) = self.context.groups.expelled() {
                 return Err(RegionError::unavailable(reason));
             }
@@ -74,7 +75,7 @@ impl MultiRaft {
         }
     }
 
-    /// What the future gives, unless another node leads before.
+    /// Awaits a future, or returns `None` if a node other than `leader` becomes the leader first.
     pub(super) async fn while_leading<T>(
         &self,
         partition: PartitionId,
@@ -92,19 +93,22 @@ impl MultiRaft {
         }
     }
 
-    /// Waits until an entry is applied here, or until this node holds no copy: whoever reads looks whether it does, before and after.
-    /// Of the region's group, whose copy every node needs, nobody does.
+    /// Waits until `index` is applied locally or this node no longer holds the replica. Readers
+    /// must check for the replica before and after reading.
+    ///
+    /// For the region group, always waits for the entry, because every node needs that replica and
+    /// readers do not check for it.
     pub async fn wait_applied(&self, partition: PartitionId, index: RaftIndex) {
         let may_go = partition != REGION_GROUP;
-        // `>=`: so far, or further.
         let is_applied = |view: &crate::context::partition_table::PartitionView| {
             view.raft_applied >= index || (may_go && !self.context.groups.holds(partition))
         };
         self.context.partitions.wait_until(partition, is_applied).await;
     }
 
-    /// Waits until reads of a partition's applied state here show all that was answered anywhere in the region before this
-    /// was called; the caller bounds the time. Fails at once when no majority of the group is heard.
+    /// Waits until local reads of the partition reflect every request that completed in the region
+    /// before this call. Fails immediately if no quorum is reachable. The caller must apply a
+    /// timeout.
     pub async fn catch_up_with_leader(&self, partition: PartitionId) -> Result<(), RegionError> {
         loop {
             let leader = self.leader_of(partition).await?;
@@ -127,15 +131,19 @@ impl MultiRaft {
     async fn ask_read_index(&self, leader: NodeId, partition: PartitionId) -> Option<RaftIndex> {
         let timeout = Duration::from_millis(limits::REQUEST_TIMEOUT_MS_DEFAULT);
         let asked = self.ask_group(leader, partition, &GroupRequest::ReadIndex, timeout);
-        // One that hangs is soon replaced, and would keep the read from asking the next one.
+        // Stop waiting for a hung leader once it is replaced, so that the read can retry on the new
+        // leader.
         match self.while_leading(partition, leader, asked).await? {
             Ok(GroupAnswer::ReadAt(index)) => Some(index),
             _ => None,
         }
     }
 
-    /// How far any node of the region can have applied, by the word of this leader, confirmed by a lease or a majority; nothing
-    /// where it does not lead. What it has told others to be agreed on they may have shown, though its own disk is slower.
+    /// Returns the highest index that any node in the region can have applied, after confirming
+    /// leadership by lease or quorum. Fails if this node is not the leader.
+    ///
+    /// Includes commit indexes sent to followers, which may expose those entries before the
+    /// leader's disk catches up.
     pub(super) async fn read_index(&self, partition: PartitionId) -> Result<RaftIndex, NoAnswer> {
         let is_serving = self.context.groups.decides(partition);
         let group = self.group(partition).filter(|_| is_serving);

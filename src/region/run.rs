@@ -1,5 +1,5 @@
-//! Keeps the groups of a node running: one task for each partition that starts its group again when it ends, and one that
-//! looks after all of them ten times a second.
+//! Background tasks for a node's Raft groups. One task per partition runs and restarts its group,
+//! and a shared task performs maintenance ten times per second.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -23,23 +23,23 @@ use crate::region::recovery::{abandon_required_log, recover};
 use crate::region::service::{ToPartition, vote_policy};
 use crate::wire::group::GroupRequest;
 
-/// How long a group that has ended rests before it is started again; doubled each time, up to the next one.
+/// Initial delay before restarting a stopped group. Doubles after each failure.
 const RESTART_PAUSE: Duration = Duration::from_millis(250);
-/// See [`RESTART_PAUSE`].
+/// Upper limit of the backoff that starts at [`RESTART_PAUSE`].
 const RESTART_PAUSE_MAX: Duration = Duration::from_secs(30);
 
-/// Every so many rounds the members of groups are looked after.
+/// Rounds between membership reconciliation passes.
 const STEP_ROUNDS: u64 = 3;
-/// Every so many rounds members are told again what they have not answered: each second.
+/// Rounds between resends of unacknowledged commit indexes: one second.
 const TELL_ROUNDS: u64 = 10;
-/// Every so many rounds leaders are asked how far entries are agreed on of which nothing was heard for as long.
+/// Rounds without progress after which a follower requests the commit index from its leader.
 const ASK_ROUNDS: u64 = 10;
 /// Rounds between two checks of the log sizes: one second.
 const TRUNCATE_ROUNDS: u64 = 10;
-/// Every so many rounds this node asks whether it is still a member: five seconds.
+/// Rounds between checks that this node is still a member: five seconds.
 const MEMBERSHIP_ROUNDS: u64 = 50;
 
-/// How long a leader may take to hear of it.
+/// Timeout for a commit index request, and retry delay for the initial configuration sync.
 const ASK_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The tasks that keep a node's groups running.
@@ -69,7 +69,7 @@ impl GroupTasks {
         }
     }
 
-    /// Ends them: what this node leads is handed over first, as far as the deadline allows.
+    /// Transfers leadership until `deadline` at the latest, then stops all groups.
     pub async fn stop(mut self, deadline: tokio::time::Instant) {
         let mut leaving = JoinSet::new();
         for (group, next) in self.raft.to_leave() {
@@ -140,7 +140,7 @@ async fn tend(raft: Arc<MultiRaft>) {
             tokio::spawn(confirm(Arc::clone(&raft), group));
         }
         for group in raft.tend() {
-            // It waits for the disk.
+            // Campaigning waits for the disk, so run it in a separate task.
             tokio::spawn(stand(Arc::clone(&raft), group));
         }
     }
@@ -157,17 +157,18 @@ fn truncate_large_logs(raft: &MultiRaft) {
     }
 }
 
-/// Before clients have to wait for it, and while the region's group can agree.
+/// Catches up on namespace configurations eagerly, before clients need them and while the region
+/// group has a quorum.
 async fn learn_configurations(raft: Arc<MultiRaft>) {
     while raft.catch_up_with_leader(REGION_GROUP).await.is_err() {
         tokio::time::sleep(ASK_TIMEOUT).await;
     }
 }
 
-/// Asks the leader to say again how far entries are agreed on.
+/// Requests that the leader resend its commit index.
 async fn ask_again(raft: Arc<MultiRaft>, partition: PartitionId, leader: NodeId) {
     let asked = raft.ask_group(leader, partition, &GroupRequest::TellAgain, ASK_TIMEOUT);
-    // It is asked again in a second if that is still needed.
+    // The request is repeated after a second if still needed.
     let _ = asked.await;
 }
 
@@ -177,13 +178,15 @@ async fn stand(raft: Arc<MultiRaft>, group: Group) {
     }
 }
 
-/// A leader without a lease asks the others: it is deposed when one of them has a later vote. Where it has given its leases up
-/// itself, it steps down, so that somebody is elected who has some.
+/// Confirms leadership when there is no lease. The leader is deposed if a member has a higher vote.
+/// If it gave up its lease in a failed transfer, it steps down so that a new leader can acquire
+/// one.
 async fn confirm(raft: Arc<MultiRaft>, group: Group) {
     let partition = group.partition();
-    // A read hears only the first majority that answers. The lease may need the slowest, too: one that is to stay a voter.
+    // A read index only waits for the first quorum. The lease may also need the slowest member, if
+    // it is among the intended voters.
     group.tell_again().await;
-    // An error means that no majority has answered: there is nobody to be elected by either.
+    // On error there is no quorum, so an election could not succeed either.
     if group.read_index().await.is_ok()
         && raft.has_yielded(partition)
         && let Some(next) = raft.next_after_own(partition)
@@ -207,7 +210,7 @@ async fn run(raft: Arc<MultiRaft>, partition: PartitionId) {
                 raft.set_group(partition, Some(group.clone()));
                 let failure = follow(&raft, &group).await;
                 raft.ended(partition);
-                // What is to go must have ended.
+                // The group must stop completely before its replica is dropped.
                 while !group.stop().await && raft.is_leaving(partition) {}
                 failure
             }
@@ -219,14 +222,14 @@ async fn run(raft: Arc<MultiRaft>, partition: PartitionId) {
         }
         tracing::error!(%region, %partition, error = %failure, "Raft group stopped; restarting it");
         raft.context.groups.counts.restarts.note();
-        // `>`: one that has worked for a while begins anew.
+        // Reset the backoff if the group ran for a while.
         if raft.now().after(since) > RESTART_PAUSE_MAX {
             pause = RESTART_PAUSE;
         }
         tokio::time::sleep(pause).await;
         pause = (pause * 2).min(RESTART_PAUSE_MAX);
-        // What the log seems to hold while a write of unknown outcome may still turn up in it, openraft must not see: it would
-        // give out the same log id twice.
+        // Openraft must not read the log while a write with an unknown outcome could still appear
+        // in it, or it would reuse a log ID.
         while let Err(error) = flush(&raft.context).await {
             let error = error_chain(&error);
             tracing::warn!(%region, %partition, %error, "Raft group restart is waiting for the store to recover");

@@ -1,4 +1,4 @@
-//! What the groups of a node say to other nodes, and answer them.
+//! Dispatches group requests from peers and implements the ports that Raft groups depend on.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -27,12 +27,12 @@ use crate::wire::raft::StoredVote;
 use crate::wire::snapshot::SnapshotId;
 
 impl MultiRaft {
-    /// The members of the region, as far as they are known here.
+    /// Returns the region's members according to the local plan.
     pub(super) fn members(&self) -> BTreeSet<MemberId> {
         self.lock().plan.members().keys().copied().collect()
     }
 
-    /// Answers a short request of another node.
+    /// Decodes and dispatches a group request from another node.
     pub(super) async fn answer(
         &self,
         from: NodeId,
@@ -114,7 +114,7 @@ impl GroupNetwork for MultiRaft {
             None => self.ask_group(member.node, partition, &request, timeout).await,
         };
         if answer.is_err() && matches!(request, GroupRequest::Install { .. }) {
-            // Rows that are damaged here are refused each time, until a scrub has found them.
+            // If the local rows are corrupt, every snapshot is rejected until a scrub finds them.
             self.context.scrub().doubted.insert(partition);
         }
         let answer = answer.map_err(|error| NoAnswer(error.reason))?;
@@ -190,13 +190,14 @@ impl VotePolicy for MultiRaft {
     }
 }
 
-/// Hands what was agreed on to the partition, as long as the group runs: openraft may still be at it when it has ended.
+/// Forwards committed entries to the partition actor until closed. Closing is needed because
+/// openraft may keep applying entries after the group stops.
 pub(super) struct ToPartition {
     pub(super) context: Arc<NodeContext>,
     pub(super) handle: PartitionHandle,
-    /// Read while something is handed on, so that nothing is behind the closing.
+    /// Read-locked while sending, so that no message is sent after `close` returns.
     is_closed: RwLock<bool>,
-    /// The snapshot that comes in, between two chunks.
+    /// Receiver of the incoming snapshot, stored between chunks.
     receiving: Mutex<Option<(SnapshotId, SnapshotReceiver)>>,
 }
 
@@ -210,7 +211,7 @@ impl ToPartition {
         }
     }
 
-    /// Hands nothing on any more.
+    /// Stops forwarding messages to the partition.
     pub(super) fn close(&self) {
         *self.is_closed.write() = true;
     }
@@ -291,7 +292,7 @@ impl GroupMachine for ToPartition {
     }
 }
 
-/// [`MultiRaft`] as groups know it.
+/// Returns [`MultiRaft`] as the vote policy for its groups.
 pub(super) fn vote_policy(raft: &Arc<MultiRaft>) -> Arc<dyn VotePolicy> {
     Arc::<MultiRaft>::clone(raft)
 }

@@ -1,4 +1,4 @@
-//! What all other regions have, partition by partition. Asks them, and decides nothing: see
+//! Collects per-partition version vectors from all other regions, as input for the decisions in
 //! [`filling`](crate::model::replication::filling).
 
 use std::collections::BTreeMap;
@@ -22,26 +22,27 @@ use crate::peers::question::ask_vectors;
 use crate::ports::clock::Clock as _;
 use crate::ports::link::Connection;
 
-/// What a node has said of the partitions that it leads.
+/// One node's report on the partitions it leads.
 struct Answer {
     region: RegionId,
     connection: Arc<dyn Connection>,
     leads: Leads,
     vectors: BTreeMap<PartitionId, VersionVector>,
-    /// What its region does not have, either.
+    /// Partitions for which the node's region also has no data yet.
     missing: PartitionSet,
 }
 
-/// What all other regions have said.
+/// Reports collected from all other regions.
 pub(super) struct Answers {
-    /// In the order in which they came: the nearest first.
+    /// Responses in arrival order, which puts the lowest latency first.
     answers: Vec<Answer>,
     /// All other regions.
     regions: Vec<RegionId>,
 }
 
 impl Answers {
-    /// Asks every node of all other regions what it leads, and with which changes.
+    /// Queries every connected node in the other regions for the partitions it leads and their
+    /// version vectors.
     pub(super) async fn ask(context: &NodeContext) -> Self {
         let links = context.peers.iter().flat_map(|peer| peer.links());
         let limit = Duration::from_millis(limits::FILLING_ASK_MS);
@@ -77,7 +78,7 @@ impl Answers {
         self.answers.iter().filter(move |answer| answer.region == region)
     }
 
-    /// What each region has said of a partition, the nearest first.
+    /// Returns each region's report on `partition`, lowest latency first.
     pub(super) fn told(&self, partition: PartitionId) -> Vec<(RegionId, Told)> {
         let nearness = |region| self.answers.iter().position(|answer| answer.region == region);
         let mut regions = self.regions.clone();
@@ -87,7 +88,7 @@ impl Answers {
             let told = match leader {
                 Some(leader) => Told::Has(leader.vectors.get(&partition).cloned().unwrap_or_default()),
                 None if self.of(region).any(|answer| answer.missing.contains(partition)) => Told::Lacks,
-                // Another node of it may lead the partition, or is about to.
+                // Another node in that region may lead the partition, or be about to.
                 None => Told::Silent,
             };
             (region, told)
@@ -95,7 +96,7 @@ impl Answers {
         told.collect()
     }
 
-    /// To the node of a region that leads a partition.
+    /// Returns the connection to the leader of `partition` in `region`.
     pub(super) fn connection(&self, region: RegionId, partition: PartitionId) -> Option<Arc<dyn Connection>> {
         let leader = self.of(region).find(|answer| answer.leads.contains(partition))?;
         Some(Arc::clone(&leader.connection))
@@ -103,7 +104,8 @@ impl Answers {
 }
 
 impl Answer {
-    /// The answer without incarnations that cannot have begun yet: a region that went on behind one of them would be refused by all others.
+    /// Removes incarnations that start in the future. If this region chose an incarnation after one
+    /// of them, all other regions would reject it.
     fn believed(mut self, context: &NodeContext) -> Self {
         let now = context.clock.now();
         let has_begun = |dot: &Dot| check_time(now, dot.replica.incarnation.begun()).is_ok();

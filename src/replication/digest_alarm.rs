@@ -1,9 +1,9 @@
-//! Digests that nodes of other regions tell, held against the own ones: the alarm that something has diverged. `maintenance/compare.rs`
-//! then finds the rows that differ, and repairs them.
+//! Detects divergence by comparing digests from other regions with local digests.
+//! `maintenance/compare.rs` then finds and repairs the differing rows.
 //!
-//! Digests say something only at equal vectors. A node tells its own right behind a heartbeat that tells all vectors, and
-//! both are as of one look at its partitions. Under load vectors are hardly ever equal, and then nothing is said; what was
-//! found at the last comparison stays.
+//! Digests are comparable only at equal version vectors. A node sends its digests right after a
+//! heartbeat with all its version vectors, both taken from the same read of its partitions. Under
+//! load the vectors are rarely equal, so the comparison is skipped and the previous result stands.
 
 use crate::model::ids::PartitionId;
 use crate::peers::streams::exist;
@@ -12,7 +12,8 @@ use crate::replication::links::{Links, Peer};
 use crate::wire::codec::DecodeError;
 
 impl Links {
-    /// A node has told the digests of what it has told the vectors of.
+    /// Compares a peer's digests with the local digests, using the version vectors it last
+    /// reported.
     pub(super) fn compare(
         &self,
         peer: &Peer,
@@ -23,7 +24,7 @@ impl Links {
         exist("digests", named, self.context.identity.partitions)?;
         let (groups, leads) = (&self.context.groups, peer.link.leads());
         for (partition, theirs) in sums {
-            // Other copies are held against those of their leaders, inside of their regions.
+            // Followers are compared with their leader within each region.
             if !groups.leads(*partition) || !leads.contains(*partition) {
                 continue;
             }

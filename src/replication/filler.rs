@@ -1,10 +1,13 @@
-//! Gives partitions what no log brings: everything in a region whose data folder is new, and what all logs have forgotten in one
-//! that was away for long. And finds out after a start under which name the region may make changes. Decides nothing itself: see
-//! [`filling`](crate::model::replication::filling) and [`naming`](crate::model::replication::naming).
+//! Resyncs partitions that log shipping cannot bring up to date, either because the data directory
+//! is empty or because peers have truncated the log entries this region needs. Also determines the
+//! region's replica ID after startup. The decisions are made in
+//! [`filling`](crate::model::replication::filling) and
+//! [`naming`](crate::model::replication::naming).
 //!
-//! Rows are kept aside as they come, and are joined with those of the partition when all are there, in one step with its vector. In
-//! a region of several nodes the leader of a partition gets them for all. When a source or its link fails, the next round takes the
-//! partition from whoever has it then. What is filled stays so.
+//! Rows are staged as they arrive. When the transfer completes, they are merged into the partition
+//! in one step with its version vector. In a multi-node region, the leader fetches the rows for all
+//! replicas. If a source or its link fails, the next round selects a source again. Completed
+//! partitions are unaffected.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -39,13 +42,13 @@ use crate::storage::bump_incarnation;
 use crate::storage::partition::SnapshotError;
 use crate::wire::keys::staging::{ChunkKey, Staged};
 
-/// How often is looked whether something is missing.
+/// Interval between checks for partitions that need a resync.
 const LOOK: Duration = Duration::from_secs(1);
-/// How often is looked for what attempts have left.
+/// Interval between checks for staged rows left by interrupted resyncs.
 const TIDY_INTERVAL_MS: u64 = 60_000;
-/// How often while clients wait for what is found.
+/// Polling interval while clients are blocked on the initial resync or the replica ID.
 const LOOK_WHILE_WAITED_FOR: Duration = Duration::from_millis(50);
-/// For how long after a start.
+/// Time after startup during which fast polling is allowed.
 const WAITED_FOR_MS_MAX: u64 = 10_000;
 
 #[derive(Debug, thiserror::Error)]
@@ -56,45 +59,46 @@ enum FillError {
     NotTaken(String),
 }
 
-/// What can be done now for the partitions that need rows.
+/// Actions for one resync round.
 #[derive(Default)]
 struct Plan {
-    /// Who gives a partition its rows.
+    /// Partitions to fetch, each with its source region and connection.
     sources: Vec<(PartitionId, RegionId, Arc<dyn Connection>)>,
-    /// They begin with no data.
+    /// Partitions to initialize as empty.
     empty: Vec<PartitionId>,
 }
 
-/// A partition has not got its rows.
+/// The most recent failed resync of a partition.
 struct Failure {
     source: RegionId,
     at: Tick,
-    /// In a row.
+    /// Number of consecutive failures before this one.
     times: u32,
 }
 
 impl Failure {
-    /// Twice as long after each, up to a minute: a whole partition may have travelled in vain.
+    /// Returns whether the backoff has elapsed. It doubles up to about a minute, because each
+    /// failure may waste a full partition transfer.
     fn is_over(&self, now: Tick) -> bool {
         now.millis_since(self.at) >= 1000 << self.times.min(6)
     }
 }
 
-/// Fills the partitions that a node leads.
+/// Resyncs the partitions that this node leads.
 pub(crate) struct Filler {
     context: Arc<NodeContext>,
     partitions: Arc<[PartitionHandle]>,
-    /// Since when a partition lacks what no log has.
+    /// Time since which each partition has been missing changes that no peer's log contains.
     missing_since: BTreeMap<PartitionId, Tick>,
-    /// Transfers that have come to nothing, by partition.
     failures: BTreeMap<PartitionId, Failure>,
-    /// An operator has said that no region has any data.
+    /// Whether an operator has declared that no region has any data.
     begin_empty: bool,
     started: Tick,
 }
 
 impl Filler {
-    /// Shows at once what is missing, so that nobody takes an empty region for a healthy one.
+    /// Creates the task and immediately publishes which partitions need a resync, so that an empty
+    /// region never appears healthy.
     pub(crate) fn new(
         context: Arc<NodeContext>,
         partitions: Arc<[PartitionHandle]>,
@@ -112,7 +116,7 @@ impl Filler {
         filler
     }
 
-    /// Looks until it is aborted.
+    /// Polls and resyncs until the task is aborted.
     pub(crate) async fn run(mut self) {
         let mut tidied = self.started;
         loop {
@@ -129,16 +133,17 @@ impl Filler {
                 if !is_named {
                     self.confirm_name(&answers).await;
                 }
-                // Filling may take hours, in which nothing could be written; the name takes two seconds at most.
+                // Confirm the replica ID first. That takes at most two seconds, while doing it
+                // after a resync could block writes for hours.
                 if self.context.name.is_confirmed() {
-                    // What has failed would fail again at once.
+                    // Poll slowly after a failure, since an immediate retry would fail too.
                     is_waited_for &= self.fill(due, &answers).await;
-                    // Shows what is filled now: clients use it already.
+                    // Refresh the progress, since clients can already use the resynced partitions.
                     self.due();
                 }
             }
             is_waited_for |= !self.context.name.is_confirmed();
-            // Who has waited for so long waits for somebody who is away.
+            // After this long, the delay is due to an offline peer, so fast polling does not help.
             is_waited_for &= self.context.clock.tick().millis_since(self.started) < WAITED_FOR_MS_MAX;
             tokio::time::sleep(if is_waited_for {
                 LOOK_WHILE_WAITED_FOR
@@ -149,7 +154,8 @@ impl Filler {
         }
     }
 
-    /// Lets the region make changes, under the name that its data folder has for it if that is safe.
+    /// Enables writes once the replica ID is settled. Keeps the stored ID if that is safe, and
+    /// otherwise starts a new incarnation.
     async fn confirm_name(&self, answers: &Answers) {
         let context = &self.context;
         let own = context.name.replica();
@@ -182,7 +188,7 @@ impl Filler {
                         tracing::warn!(region = %own.region, %error, "failed to store the new incarnation; retrying");
                         return;
                     }
-                    Err(_) => return, // The runtime stops.
+                    Err(_) => return, // The runtime is shutting down.
                 };
                 tracing::warn!(region = %own.region, incarnation = identity.incarnation.0, %why, "this region is continuing as a new incarnation");
                 identity.incarnation
@@ -194,14 +200,16 @@ impl Filler {
         }
     }
 
-    /// The partitions that need rows, the first with the configurations of all namespaces; with what they lack, unless that is
-    /// everything.
+    /// Returns the partitions that need a resync, in ID order, so that the partition with the
+    /// namespace configurations comes first. Each is paired with its missing changes, or `None` if
+    /// it has no data yet.
     fn due(&mut self) -> Vec<(PartitionId, Option<VersionVector>)> {
         let (context, now) = (&self.context, self.context.clock.tick());
         let mut due = Vec::new();
         for partition in context.partitions.ids() {
             let missing = context.partitions.read(partition, |view| view.missing.clone());
-            // Rows would make up for what these bugs lose, and nobody would see them.
+            // A resync would repair the loss that these injected bugs cause and hide them from the
+            // checkers.
             let hidden = [
                 Mutation::CutLogEarly,
                 Mutation::RewindAcknowledges,
@@ -218,7 +226,6 @@ impl Filler {
                     replica: missing.replica,
                     seq: missing.last_seq,
                 };
-                // `>=`: so long is long enough.
                 if now.millis_since(since) >= limits::FILLING_AFTER_MS {
                     due.push((partition, Some([last].into_iter().collect())));
                 }
@@ -227,7 +234,7 @@ impl Filler {
             self.missing_since.remove(&partition);
         }
         let empty = due.iter().filter(|(_, missing)| missing.is_none()).count();
-        // What lacks a part only may have nobody to give it, which is found out first.
+        // A partition that is only lagging is not reported until a source is found.
         if empty > 0 || due.is_empty() {
             self.show(empty, 0);
         }
@@ -244,7 +251,7 @@ impl Filler {
         (!is_merged && context.groups.decides(partition)).then_some(request)
     }
 
-    /// So many partitions have nothing, and others get what they lack.
+    /// Publishes the numbers of empty and lagging partitions.
     fn show(&self, empty: usize, behind: usize) {
         let context = &self.context;
         let (count, now) = (context.identity.partitions.get(), context.clock.tick());
@@ -253,13 +260,14 @@ impl Filler {
             .look(empty + behind, usize::from(count), empty > 0, now);
     }
 
-    /// Finds out what can be done for each partition, and shows what is waited for.
+    /// Selects an action for each partition and publishes the regions that the resync is waiting
+    /// for.
     fn plan(&mut self, due: Vec<(PartitionId, Option<VersionVector>)>, answers: &Answers) -> Plan {
         let (mut plan, mut waits_for) = (Plan::default(), Vec::new());
         let (mut has_nothing, mut is_behind) = (0, 0);
         let (now, region) = (self.context.clock.tick(), self.context.identity.region);
         let waited_ms = now.millis_since(self.started);
-        // In which nobody is asked: what has failed rests.
+        // Source of a partition that is skipped in this round because of backoff.
         let mut resting = None;
         self.failures
             .retain(|partition, _| due.iter().any(|(due, _)| due == partition));
@@ -267,7 +275,7 @@ impl Filler {
             let mut told = answers.told(partition);
             let failure = self.failures.get(&partition);
             if let Some(failure) = failure {
-                // Another one may have it whole.
+                // Try the failed source last, since another region may have an intact replica.
                 told.sort_by_key(|(region, _)| *region == failure.source);
             }
             if let Some(request) = missing.as_ref().and_then(|_| self.salvage_request(partition)) {
@@ -300,7 +308,8 @@ impl Filler {
                         .extend(connection.map(|connection| (partition, source, connection)));
                 }
                 Filling::Empty => plan.empty.push(partition),
-                // Links take a moment: who is up has its say, whatever the operator believes.
+                // Give links time to connect, so that a running region with data overrides the
+                // operator's declaration.
                 Filling::WaitFor(_) if self.begin_empty && waited_ms >= limits::NAMING_TIMEOUT_MS => {
                     plan.empty.push(partition);
                 }
@@ -310,17 +319,17 @@ impl Filler {
         self.show(has_nothing, is_behind);
         let mut progress = self.context.filling();
         progress.waits_for = waits_for;
-        // Clients are sent there meanwhile.
+        // Clients are directed to this region during the resync.
         let mut sources = plan.sources.iter().map(|(_, source, _)| *source);
         progress.source = sources.find(|source| *source != region).or(resting);
         drop(progress);
         plan
     }
 
-    /// Does for each partition what can be done now; false when something has failed.
+    /// Runs one resync round. Returns `false` if any partition failed.
     async fn fill(&mut self, due: Vec<(PartitionId, Option<VersionVector>)>, answers: &Answers) -> bool {
         let Plan { sources, empty } = self.plan(due, answers);
-        // The leader of a partition does it for all nodes of the region.
+        // The leader resyncs a partition on behalf of all its replicas.
         let is_own = |partition: &PartitionId| self.context.groups.decides(*partition);
         let beginning = empty.iter().filter(|partition| is_own(partition));
         let beginning = beginning.map(|partition| self.take(*partition, RowsStep::BeginEmpty));
@@ -341,7 +350,8 @@ impl Filler {
                 Ok(()) => drop(self.failures.remove(&partition)),
                 Err(source) => {
                     is_done = false;
-                    // What has come is of no use to the next attempt, and takes space that this one may have lacked.
+                    // The next attempt cannot reuse the staged rows, and low disk space may have
+                    // caused this failure.
                     let _ = self.take(partition, RowsStep::Forget).await;
                     let times = self
                         .failures
@@ -355,19 +365,20 @@ impl Filler {
         is_done
     }
 
-    /// Attempts that were cut off, here or on a node that has led before, have left rows that nobody needs any more.
+    /// Discards staged rows left by interrupted resyncs on this node or a previous leader.
     async fn tidy(&self) {
         for partition in self.context.partitions.ids() {
             let staged = ChunkKey::range(partition, Staged::Rows);
             let last = self.context.store.last(Family::Staging, &staged.from, &staged.to);
             if self.context.groups.decides(partition) && last.is_ok_and(|last| last.is_some()) {
-                // Again in a minute if it fails.
+                // A failure is retried in a minute.
                 let _ = self.take(partition, RowsStep::Forget).await;
             }
         }
     }
 
-    /// Says what has become of it; an error names the source.
+    /// Resyncs one partition, and logs and publishes the outcome. The error value is the source
+    /// region.
     async fn fill_one(
         &self,
         partition: PartitionId,
@@ -394,7 +405,7 @@ impl Filler {
         (partition, filled.map(drop).map_err(|_| source))
     }
 
-    /// Has the partition take a step, which is durable then.
+    /// Submits a resync step to the partition and waits until it is applied.
     async fn take(&self, partition: PartitionId, step: RowsStep) -> Result<(), FillError> {
         let (done, mut taken) = oneshot::channel();
         let failed = || FillError::NotTaken("it failed and is restarting".to_owned());
@@ -406,7 +417,7 @@ impl Filler {
             if let Ok(taken) = timeout(LOOK, &mut taken).await {
                 return taken.map_err(|_| failed())?.map_err(FillError::NotTaken);
             }
-            // It would keep the others waiting for ever.
+            // Without a quorum, this partition would block the rest of the round indefinitely.
             if self
                 .context
                 .groups
@@ -420,7 +431,8 @@ impl Filler {
         }
     }
 
-    /// Gets all rows of a partition, and has them joined with its own. Answers how many came.
+    /// Fetches all rows of a partition and merges them with the local rows. Returns the number of
+    /// keys received.
     async fn fill_from(
         &self,
         partition: PartitionId,
@@ -430,7 +442,7 @@ impl Filler {
         let (mut number, mut next) = (0, rows.next(&self.context).await?);
         while let Some(chunk) = next {
             self.context.filling().bytes += chunk.len() as u64;
-            // The next one comes while this one is written.
+            // Receive the next chunk while this chunk is written.
             let staged = self.take(partition, RowsStep::Stage { number, chunk });
             let (staged, coming) = join(staged, rows.next(&self.context)).await;
             staged?;

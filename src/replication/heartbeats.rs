@@ -1,4 +1,5 @@
-//! What heartbeats of a node say: what it has durably applied, what it promises, and what it can be asked for.
+//! Processes cross-region heartbeats, which carry a node's durably applied version vectors, its
+//! closed timestamp and the partitions it leads.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -21,20 +22,20 @@ use crate::replication::shipper::ShipperMessage;
 use crate::wire::codec::DecodeError;
 use crate::wire::messages::{Heartbeat, Ping};
 
-/// What a peer has told on one connection.
+/// State accumulated from a peer's heartbeats on one connection.
 #[derive(Default)]
 pub(super) struct Told {
     vectors: BTreeMap<PartitionId, VersionVector>,
-    /// What the node leads; none before its first heartbeat.
+    /// Partitions that the peer leads. `None` before its first heartbeat.
     leads: Option<Arc<Leads>>,
     standstills: StandstillWatch,
-    /// When the connection was made.
+    /// Time at which the connection was established.
     since: Tick,
     losses: LossWatch,
 }
 
 impl Told {
-    /// Nothing yet, on a connection that was made now.
+    /// Creates the empty state for a connection established at `now`.
     pub(super) fn begin(now: Tick) -> Self {
         Self {
             since: now,
@@ -42,7 +43,7 @@ impl Told {
         }
     }
 
-    /// What the node has of a partition, if it has told.
+    /// Returns the peer's last reported version vector for `partition`.
     pub(super) fn vector(&self, partition: PartitionId) -> Option<&VersionVector> {
         self.vectors.get(&partition)
     }
@@ -54,7 +55,7 @@ impl Told {
 }
 
 impl Links {
-    /// A heartbeat of a node: what it has durably applied.
+    /// Handles a heartbeat from a node in another region.
     pub(super) fn heard(
         &self,
         peer: &Peer,
@@ -82,7 +83,7 @@ impl Links {
             vectors.iter().map(|(partition, vector)| (*partition, vector)),
         );
         peer.link.set_name(heartbeat.name);
-        // Before its shipper looks at it.
+        // Update the link before notifying the shipper, which reads it.
         let has_moved = peer.link.set_leads(Arc::clone(&leads));
         let node = peer.link.peer();
         if let Some(shipper) = self.shipper(&node) {
@@ -104,7 +105,8 @@ impl Links {
         Ok(())
     }
 
-    /// Leadership in a region has moved: what is shipped to which of its nodes is looked at anew.
+    /// Notifies the shippers for `region` that its leaders changed, so that they reassign
+    /// partitions.
     pub(super) fn leaders_changed(&self, region: &PeerRegion) {
         let region = region.region();
         for shipper in self
@@ -116,18 +118,20 @@ impl Links {
         }
     }
 
-    /// What a heartbeat says of all partitions that its node leads, changed or not. This is the one place where the promises
-    /// of a region's nodes become the region's promise.
+    /// Records a heartbeat's closed timestamp for every partition that its sender leads, changed or
+    /// not. This is the only place where a node's closed timestamp becomes its region's.
     ///
-    /// What must hold: the region's promise for a partition is what the partition's leader promises, so a node's counts only
-    /// for the partitions that it leads. Another node may lack commits that the leader has made and acknowledged already.
-    /// Neither the stamp that it names nor the moment at which it speaks then says anything of what is still to come, and a
-    /// token or a bounded staleness that rests on it is broken. That the stamp outlives its leader is the business of those
-    /// who elect (decision 0018), so the late word of one that was deposed does no harm; that it had everything at the moment
-    /// at which it spoke is for itself to be sure of ([`leading`]). What a node says it has *applied* needs no such care: it
-    /// is committed in its region, whoever tells of it.
+    /// Only the leader's closed timestamp counts for a partition. Another node may be missing
+    /// commits that the leader has already acknowledged. Its timestamp and send time therefore do
+    /// not bound the commits still to arrive, and relying on them would break session tokens and
+    /// bounded staleness.
+    ///
+    /// Voters preserve closed timestamps across elections (decision 0018), so a late heartbeat from
+    /// a deposed leader is harmless. The sender must ensure that it had every commit when it sent
+    /// the heartbeat ([`leading`]). Reports of *applied* changes need no such checks, because those
+    /// changes are committed in the sender's region.
     fn take_promise(&self, peer: &PeerRegion, leads: &Leads, promise: Heartbeat, told: &Told) {
-        // Each once, however often the node names it.
+        // The peer's list may contain duplicates.
         let busy: BTreeSet<PartitionId> = promise.busy.into_iter().collect();
         let is_ours = |ping: &Ping| ping.boot_id == self.context.boot_id;
         let after = promise
@@ -155,13 +159,17 @@ impl Links {
         }
     }
 
-    /// What the peer has of regions whose own link brings nothing is taken from the peer instead; so are the peer's own
-    /// changes when the lanes do not bring them; and the peer's knowledge of this region's own changes shows whether
-    /// this node has lost some. Only of what this node leads: all else comes from its leader.
+    /// Triggers fetches from this peer for changes from unreachable regions, and for the peer
+    /// region's changes when its lanes are stuck. Also uses the peer's view of this region's
+    /// changes to detect local data loss.
+    ///
+    /// Only covers partitions that this node leads, since followers receive changes from their
+    /// leader.
     fn catch_up_through(&self, holder: &PeerRegion, told: &mut Told) {
         let now = self.context.clock.tick();
         let peer = holder.region();
-        // After an outage all links come back, one by one: what the first one could relay is on its way from where it was made.
+        // After an outage, links reconnect one at a time. Wait before relaying through the first
+        // link, since the origin region is probably about to ship the same changes.
         let is_steady = now.millis_since(told.since) >= limits::STUCK_AFTER_MS;
         let is_relayed = |dot: &Dot| {
             dot.replica.region == self.context.identity.region
@@ -213,8 +221,9 @@ impl Links {
         }
     }
 
-    /// A partition that hears from two regions of changes of its own replica which it lacks stops, since its disk has lost them. Among
-    /// several nodes it hears of them only when this one is sure to lead.
+    /// Filters the local replica's changes out of `missing`, unless this node is alone in its
+    /// region or its leadership is certain. A partition stops for data loss when two regions report
+    /// local changes that it does not have, and a deposed leader would trigger that falsely.
     fn without_doubtful_losses(
         &self,
         partition: PartitionId,

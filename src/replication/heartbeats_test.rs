@@ -1,4 +1,5 @@
-//! What a node makes of the heartbeats of nodes that lead a part of their region each, and of what it leads itself.
+//! Tests for heartbeat handling when the sender or the receiver leads only some of its region's
+//! partitions.
 
 use super::*;
 use crate::model::hlc::{Hlc, WallTime};
@@ -16,7 +17,7 @@ fn promise(through: u64, leads: Option<Leads>) -> Heartbeat {
         through: Hlc(through),
         busy: Vec::new(),
         own: Ping { boot_id: 1, tick: 1 },
-        // This is the boot id of the node under test.
+        // 7 is the boot ID of the node under test.
         heard: Some(Ping {
             boot_id: 7,
             tick: through,
@@ -26,7 +27,7 @@ fn promise(through: u64, leads: Option<Leads>) -> Heartbeat {
     }
 }
 
-/// A node says what it has of both partitions, and what it promises and leads.
+/// Delivers a heartbeat that reports the same version vector for both partitions.
 fn hear(
     node: &TestNode,
     from: &str,
@@ -47,7 +48,7 @@ fn through(node: &TestNode, partition: PartitionId) -> (Hlc, Option<Tick>) {
     })
 }
 
-/// What the partitions were told to fetch, and from whom.
+/// Drains a partition's catch-up requests and returns the source region and target vector of each.
 async fn fetched(node: &TestNode, partition: PartitionId) -> Vec<(RegionId, VersionVector)> {
     let messages = node.told(partition).await;
     let wanted = messages.into_iter().filter_map(|message| match message {
@@ -75,7 +76,7 @@ async fn a_promise_counts_for_what_its_node_leads() {
         (Hlc::ZERO, None),
         "neither the timestamp nor the tick should advance"
     );
-    // What it leads holds until it tells otherwise.
+    // The reported leadership stays in effect until a heartbeat replaces it.
     hear(&node, "eu-1", &mut told, &[], promise(150, None)).unwrap();
     assert_eq!(through(&node, P).0, Hlc(150));
     hear(
@@ -104,7 +105,7 @@ async fn a_promise_waits_for_what_its_own_node_had_then() {
     let led = || Some(leads(&[(P, 3)]));
     hear(&node, "eu-1", &mut first, &[dot("eu", 5)], promise(100, led())).unwrap();
     assert_eq!(through(&node, P).0, Hlc::ZERO);
-    // An older leader, whose promise is true and whose vector is here.
+    // A former leader's closed timestamp is still valid, and its vector is already applied locally.
     hear(&node, "eu-2", &mut second, &[], promise(50, led())).unwrap();
     assert_eq!(through(&node, P).0, Hlc(50));
     node.context.partitions.update(P, |view| {
@@ -148,7 +149,7 @@ async fn all_shippers_to_a_region_hear_that_leadership_has_moved_and_only_then()
     hear(&node, "eu-1", &mut eu, &[], promise(2, None)).unwrap();
     hear(&node, "eu-1", &mut eu, &[], promise(2, Some(leads(&[(P, 1)])))).unwrap();
     assert_eq!(changed(&mut node).await, [0, 0, 0]);
-    // The only node of its region was taken to lead everything.
+    // The node of a single-node region was already assumed to lead every partition.
     hear(&node, "ap-1", &mut ap, &[], promise(1, Some(Leads::All))).unwrap();
     assert_eq!(changed(&mut node).await, [0, 0, 0]);
 }
@@ -159,7 +160,7 @@ async fn only_a_leader_catches_up_with_what_is_missing() {
     node.lead(P, 1, 0);
     node.follow(Q, 1);
     let mut told = Told::default();
-    // The region ap was never heard.
+    // Region ap has never been reachable.
     let has = [dot("ap", 4)];
     hear(&node, "eu-1", &mut told, &has, promise(1, Some(Leads::All))).unwrap();
     assert_eq!(
@@ -194,7 +195,7 @@ async fn a_node_among_several_has_lost_something_only_if_it_leads_and_goes_on_le
     let node = TestNode::start(3, &[("eu", 1)]).await;
     node.follow(P, 1);
     let mut told = Told::default();
-    // What its region has made in an earlier incarnation comes back from the others.
+    // Changes from an earlier incarnation of the local region are fetched back from peers.
     let mut earlier = dot("us", 9);
     earlier.replica.incarnation = crate::model::ids::Incarnation(0);
     let has = [dot("us", 7), earlier];

@@ -1,4 +1,5 @@
-//! What comes on lanes: commits of other regions, which go to their partitions, and receipts that go back.
+//! Receives commits from other regions on lanes, routes them to their partitions and sends back
+//! receipts.
 
 use std::sync::Arc;
 
@@ -21,7 +22,7 @@ use crate::wire::codec::DecodeError;
 use crate::wire::messages::{Batch, Message, RewindReason};
 
 impl Links {
-    /// Receives batches on a lane, one after the other, until the node ends it.
+    /// Processes a lane's batches in order until the peer closes it.
     pub(super) async fn serve_lane(&self, link: Arc<Link>, stream: Stream) -> Result<(), ConnectionError> {
         let peer = link.peer();
         let receipts = Arc::new(LaneReceipts::new(Arc::clone(&self.context), link));
@@ -64,7 +65,8 @@ impl Links {
                 let vector = self.context.partitions.view(partition).vector;
                 receipts.rewind(partition, vector, reason, detail);
             };
-            // Whoever leads it takes them in, and all others get them from there. This node would keep them waiting for ever.
+            // Only the leader accepts remote commits and replicates them. A follower would buffer
+            // them forever.
             if !self.context.groups.leads(partition) {
                 let detail = match self.context.groups.leader(partition) {
                     Some(leader) => format!("{leader} leads the partition"),
@@ -103,8 +105,9 @@ impl Links {
         Ok(())
     }
 
-    /// Leaves the commits before the first one that the node's region has not made, and says what is wrong with that. On a lane a region sends
-    /// its own changes only; those of others it is [asked for](crate::partition::fetch).
+    /// Truncates `commits` at the first commit that did not originate in the peer's region, and
+    /// returns a description of the violation. A lane carries only the sending region's changes.
+    /// Changes from other regions must be [fetched](crate::partition::fetch).
     fn check_origins(&self, peer: PeerNode, commits: &mut Vec<EncodedCommit>) -> Option<String> {
         let mut origins = commits.iter().map(|sent| sent.commit.origin);
         let first = origins.position(|origin| origin.region != peer.region)?;
@@ -116,7 +119,8 @@ impl Links {
     }
 }
 
-/// The commits before the first one that cannot be read, and why that one cannot: it stops its partition only.
+/// Decodes commits up to the first failure and returns them with that error. The failure stops only
+/// the affected partition.
 fn decode_commits(encoded: Vec<Bytes>) -> (Vec<EncodedCommit>, Option<DecodeError>) {
     let mut commits = Vec::with_capacity(encoded.len());
     for bytes in encoded {

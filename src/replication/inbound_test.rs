@@ -1,4 +1,4 @@
-//! What a node that leads a part of its region takes in and answers for.
+//! Tests for inbound replication on a node that leads only some of its region's partitions.
 
 use super::*;
 use crate::model::ids::PartitionId;
@@ -11,7 +11,7 @@ use crate::replication::kit_test::{
 };
 use crate::wire::messages::{AppliedThere, Commits, Rewind};
 
-/// The end of a new stream at a peer; it is served as long as the test lasts.
+/// Opens a stream to the node and returns the peer's end. The stream is served until the test ends.
 fn open(node: &TestNode, first: Message) -> Stream {
     let (near, far) = memory_stream();
     let links = node.links.clone();
@@ -19,7 +19,7 @@ fn open(node: &TestNode, first: Message) -> Stream {
     near
 }
 
-/// One commit of each partition on a lane; the rewinds that come back.
+/// Sends one commit per partition on a lane and returns the resulting rewinds.
 async fn offer(node: &TestNode) -> Vec<(PartitionId, RewindReason, String)> {
     let mut lane = open(node, Message::OpenLane { lane: 0 });
     let encoded = EncodedCommit::from(commit(dot("eu", 1))).bytes;

@@ -1,5 +1,5 @@
-//! What tests of links share: a node without threads whose partitions and shippers only note what they are told, a clock that
-//! is set, and streams in memory.
+//! Fixtures for replication tests: a threadless node whose partitions and shippers only record
+//! messages, a manual clock, and in-memory streams.
 
 use std::collections::BTreeMap;
 use std::marker::PhantomData;
@@ -74,7 +74,7 @@ pub(crate) fn leads(terms: &[(PartitionId, u64)]) -> Leads {
     )
 }
 
-/// A commit of one change that depends on what its origin has made before.
+/// Builds a single-change commit that depends only on earlier commits from its origin.
 pub(crate) fn commit(last: Dot) -> Commit {
     let record = RecordId::new("shop".parse().unwrap(), RecordType::Set, Key::new("s").unwrap());
     let member = SubKey::new(&format!("m{}", last.seq)).unwrap();
@@ -88,7 +88,7 @@ pub(crate) fn commit(last: Dot) -> Commit {
     }
 }
 
-/// Notes what it is told.
+/// An actor that records the messages it receives.
 struct Probe<M>(PhantomData<fn(M)>);
 
 impl<M: ractor::Message> Actor for Probe<M> {
@@ -120,14 +120,14 @@ async fn probe<M: ractor::Message>() -> (ActorRef<M>, mpsc::UnboundedReceiver<M>
     (actor, noted)
 }
 
-/// Lets all tasks run that can.
+/// Yields so that all runnable tasks make progress.
 pub(crate) async fn run_all_tasks() {
     for _ in 0..100 {
         tokio::task::yield_now().await;
     }
 }
 
-/// What a probe was told since the last look.
+/// Returns the messages that a probe has received since the previous call.
 pub(crate) async fn told<M>(noted: &mut mpsc::UnboundedReceiver<M>) -> Vec<M> {
     run_all_tasks().await;
     std::iter::from_fn(|| noted.try_recv().ok()).collect()
@@ -152,7 +152,7 @@ impl Clock for SetClock {
     }
 }
 
-/// Nobody writes through it.
+/// A committer that discards writes. These tests never submit any.
 struct NoCommitter;
 
 impl Committer for NoCommitter {
@@ -164,9 +164,9 @@ pub(crate) struct TestNode {
     pub(crate) context: Arc<NodeContext>,
     pub(crate) clock: Arc<SetClock>,
     pub(crate) links: Links,
-    /// Those of its partitions, which never begin.
+    /// Mailboxes of the node's partitions, which are never started.
     mailboxes: Vec<Arc<Mailbox>>,
-    /// What its shippers were told, by node.
+    /// Messages received by each peer's shipper.
     pub(crate) shippers: BTreeMap<NodeId, mpsc::UnboundedReceiver<ShipperMessage>>,
 }
 
@@ -186,7 +186,8 @@ fn peer_region(region: RegionId, nodes: usize, partitions: PartitionCount) -> Ar
 }
 
 impl TestNode {
-    /// A node that has so many nodes in its region, itself included, and these other regions with so many nodes.
+    /// Starts a node in a region of `nodes` nodes. `others` gives the name and node count of each
+    /// peer region.
     pub(crate) async fn start(nodes: usize, others: &[(&str, usize)]) -> Self {
         let partitions = PartitionCount::new(2).unwrap();
         let dot = dot("us", 1);
@@ -245,7 +246,7 @@ impl TestNode {
                 batch_delay: Duration::from_millis(10),
                 batch_changes: 100,
                 lanes: 1,
-                // None comes by itself while a test lasts.
+                // Long enough that no periodic heartbeat fires during a test.
                 heartbeat_interval: Duration::from_secs(3600),
                 compression_level: 1,
                 log_retention_bytes: u64::MAX,
@@ -305,13 +306,13 @@ impl TestNode {
         }
     }
 
-    /// What a partition was told since the last look.
+    /// Returns the messages that a partition has received since the previous call.
     pub(crate) async fn told(&self, partition: PartitionId) -> Vec<PartitionMessage> {
         run_all_tasks().await;
         self.mailboxes[usize::from(partition.0)].take_waiting().into()
     }
 
-    /// A node of another region, by its name, as one that has dialled.
+    /// Returns the named node of another region as an inbound peer.
     pub(crate) fn peer(&self, node: &str) -> Peer {
         let node = node.parse().unwrap();
         let mut regions = self.context.peers.iter();
@@ -322,7 +323,8 @@ impl TestNode {
         }
     }
 
-    /// It leads a partition since a term, and may promise there.
+    /// Makes this node the serving leader of a partition, with the given term and closed timestamp
+    /// bound.
     pub(crate) fn lead(&self, partition: PartitionId, term: u64, promised: u64) {
         self.context.groups.update(partition, |group| {
             *group = GroupView {
@@ -334,7 +336,7 @@ impl TestNode {
         });
     }
 
-    /// Another node leads a partition.
+    /// Makes `us-2` the leader of a partition.
     pub(crate) fn follow(&self, partition: PartitionId, term: u64) {
         self.context.groups.update(partition, |group| {
             *group = GroupView {
@@ -344,7 +346,7 @@ impl TestNode {
         });
     }
 
-    /// A partition has applied these.
+    /// Sets a partition's applied version vector.
     pub(crate) fn has(&self, partition: PartitionId, dots: &[Dot]) {
         self.context
             .partitions
@@ -361,7 +363,7 @@ impl TestNode {
         });
     }
 
-    /// Cuts the log of a partition, so that it begins there.
+    /// Truncates a partition's log so that it starts at `first_index`.
     pub(crate) fn cut_log(&self, partition: PartitionId, first_index: LogIndex, forgotten: VersionVector) {
         let cut = Cut {
             from: self.context.partitions.view(partition).first_index,
@@ -389,7 +391,7 @@ impl TestNode {
     }
 }
 
-/// The next message of a stream, if one comes soon.
+/// Receives the next message, or `None` if none arrives within 100 ms.
 pub(crate) async fn next_message(stream: &mut Stream) -> Option<Message> {
     let received = tokio::time::timeout(Duration::from_millis(100), stream.receiver.receive());
     let frame = received.await.ok()?.unwrap()?;

@@ -1,5 +1,5 @@
-//! The receiving end of a lane: receipts that go back to the sender. Kept by partition, so that many acknowledgements
-//! become one and the memory is bounded by the number of partitions.
+//! Receipts sent back by the receiving end of a lane. Receipts are keyed by partition, which
+//! coalesces acknowledgments and bounds memory by the partition count.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -31,7 +31,7 @@ pub(super) struct LaneReceipts {
     link: Arc<Link>,
     waiting: Mutex<Waiting>,
     changed: Notify,
-    /// Commits that are followed and not applied yet, and when they were told of.
+    /// Traced commits that are not applied yet, with the time each was announced.
     traced: Mutex<VecDeque<(WallTime, TracedCommit)>>,
 }
 
@@ -50,12 +50,12 @@ impl LaneReceipts {
         self.waiting.lock()
     }
 
-    /// Sends receipts until the lane is gone.
+    /// Sends receipts until the lane fails.
     pub(super) async fn run(&self, sender: &mut dyn FrameSender) -> Result<(), LinkError> {
         loop {
             self.changed.notified().await;
             let waiting = std::mem::take(&mut *self.lock());
-            // Acknowledgements first: a rewind goes by the same vector.
+            // Send acknowledgments first, because a rewind is based on the same version vector.
             if !waiting.applied.is_empty() {
                 let vectors = waiting.applied.into_iter().collect();
                 sender.send(Message::Acknowledge(vectors).encode()).await?;
@@ -66,7 +66,7 @@ impl LaneReceipts {
         }
     }
 
-    /// Commits that are followed are about to come.
+    /// Registers traced commits that are about to arrive.
     pub(crate) fn follow(&self, commits: Vec<TracedCommit>) {
         let now = self.context.clock.now();
         let mut traced = self.traced.lock();
@@ -75,12 +75,12 @@ impl LaneReceipts {
             commit.2.shrink_to_fit();
             (now, commit)
         }));
-        // What never comes is forgotten.
+        // Evict the oldest entries, since some commits never arrive.
         let surplus = traced.len().saturating_sub(limits::TRACED_COMMITS_MAX);
         traced.drain(..surplus);
     }
 
-    /// Tells of the commits that are followed and applied now.
+    /// Emits spans for the traced commits that `vector` covers.
     fn tell_traced(&self, partition: PartitionId, vector: &VersionVector) {
         let mut traced = self.traced.lock();
         traced.retain(|(received, (of, last, traces))| {

@@ -1,9 +1,13 @@
-//! What this node says to other regions of its part in its own: which partitions it leads, and what it may promise in them.
+//! Determines the leadership and closed timestamps that this node reports to other regions.
 //!
-//! Three things that other regions conclude need more than a node's belief that it leads: that everything was here that its
-//! region had acknowledged when it heard of them (staleness), that what it answers to `ask-vectors` is what its region has
-//! acknowledged (`global_quorum`), and that its disk has lost what is missing. A leader that was deposed and has not noticed
-//! would be wrong about all three. So whatever rests on leadership asks here, and here alone.
+//! Three conclusions require confirmed leadership:
+//! - Bounded staleness: this node had all of its region's acknowledged writes when it received a
+//!   peer's ping.
+//! - `global_quorum`: its response to `ask-vectors` covers those writes.
+//! - Loss detection: missing local changes mean that its disk has lost them.
+//!
+//! A deposed leader that has not yet noticed would get all three wrong, so every such leadership
+//! check must go through this module.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -15,20 +19,21 @@ use crate::model::raft::Term;
 use crate::model::replication::leadership::Leads;
 use crate::wire::messages::AppliedThere;
 
-/// Since when this node leads a partition, if it is sure that it does.
+/// Returns the term if this node leads `partition` with a valid lease.
 pub(super) fn term(groups: &GroupTable, partition: PartitionId) -> Option<Term> {
     stored(groups, partition).map(|(term, _)| term)
 }
 
-/// The same, and through which stamp it may promise there.
+/// Returns the term and the quorum-stored closed timestamp if this node leads `partition` with a
+/// valid lease.
 fn stored(groups: &GroupTable, partition: PartitionId) -> Option<(Term, Hlc)> {
     let view = groups.view(partition);
     let (_, term) = view.leader.filter(|_| groups.leads_by_lease(partition))?;
     Some((term, view.promised))
 }
 
-/// Which of the partitions this node answers for, because it leads them now. A leader that has no lease answers for
-/// nothing until it has one again; whoever asks asks again. What is read of them must be read afterwards.
+/// Returns the requested partitions that this node leads with a valid lease. Partitions without a
+/// lease are omitted, and the requester retries. Read partition state only after this call.
 pub(super) fn confirmed(groups: &GroupTable, asked: impl Iterator<Item = PartitionId>) -> Leads {
     if groups.is_alone() {
         return of_only_node(groups, asked);
@@ -37,9 +42,10 @@ pub(super) fn confirmed(groups: &GroupTable, asked: impl Iterator<Item = Partiti
     Leads::These(led.collect())
 }
 
-/// What this node's region has durably applied, in what this node leads: of these partitions, or of all if none is named.
+/// Returns the durably applied version vectors of those `partitions` that this node leads. An empty
+/// list selects all partitions.
 pub(super) fn applied(context: &NodeContext, partitions: &[PartitionId]) -> AppliedThere {
-    // Each once: a peer may name what it likes, as often as a frame has room.
+    // Deduplicate and validate, since a peer can send arbitrary IDs up to the frame size.
     let mut asked: BTreeSet<PartitionId> = partitions.iter().copied().collect();
     asked.retain(|partition| partition.0 < context.identity.partitions.get());
     if partitions.is_empty() {
@@ -49,7 +55,8 @@ pub(super) fn applied(context: &NodeContext, partitions: &[PartitionId]) -> Appl
     let is_missing =
         |partition: &PartitionId| !groups.is_filled(*partition) && groups.decides_by_lease(*partition);
     let missing = asked.iter().copied().filter(is_missing).collect();
-    // Before the vectors are read: what was acknowledged until then is in them.
+    // Confirm leadership first, so that the version vectors include every write acknowledged until
+    // then.
     let leads = confirmed(groups, asked.iter().copied());
     let led = asked.into_iter().filter(|partition| leads.contains(*partition));
     let vectors = led.map(|partition| {
@@ -63,7 +70,7 @@ pub(super) fn applied(context: &NodeContext, partitions: &[PartitionId]) -> Appl
     }
 }
 
-/// The only node of a region leads all that it has.
+/// Returns the leadership of a single-node region, whose node leads every partition it holds.
 fn of_only_node(groups: &GroupTable, asked: impl Iterator<Item = PartitionId>) -> Leads {
     let (led, missing): (BTreeSet<_>, BTreeSet<_>) = asked.partition(|partition| groups.leads(*partition));
     if missing.is_empty() {
@@ -72,18 +79,22 @@ fn of_only_node(groups: &GroupTable, asked: impl Iterator<Item = PartitionId>) -
     Leads::These(led.into_iter().map(|partition| (partition, Term(0))).collect())
 }
 
-/// What a heartbeat says.
+/// Leadership and closed timestamp to send in a heartbeat.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct Promises {
     pub(super) leads: Leads,
-    /// In what this node leads, later commits of the region have greater stamps,
+    /// Closed timestamp. The region's later commits in the partitions led by this node have greater
+    /// timestamps.
     pub(super) through: Hlc,
-    /// but for these partitions.
+    /// Partitions to which `through` does not apply.
     pub(super) except: BTreeSet<PartitionId>,
 }
 
-/// What this node leads and may promise there, where it will not go below `wanted` again itself. To be asked before the
-/// vectors are read that go with it: what was committed by then is in them.
+/// Returns the partitions that this node leads and their closed timestamp. `wanted` is the lower
+/// bound on this node's future timestamps.
+///
+/// Call this before reading the accompanying version vectors, so that they include everything
+/// committed until then.
 pub(super) fn promises(
     groups: &GroupTable,
     partitions: impl Iterator<Item = PartitionId>,
@@ -105,8 +116,8 @@ pub(super) fn promises(
             continue;
         };
         leads.insert(partition, term);
-        // Leadership may have come between the two looks, and then `through` knows nothing of it. `<`: what was stored
-        // itself may be promised.
+        // `through` does not account for leadership gained since it was computed. A partition can
+        // be closed only up to and including its stored timestamp.
         if stored < through {
             except.insert(partition);
         }
@@ -160,7 +171,7 @@ mod tests {
         };
         assert_eq!(promises(&alone, ids(), Hlc(7)), all);
         assert_eq!(term(&alone, PartitionId(2)), Some(Term(0)));
-        // But for what it has not got yet.
+        // A partition that the node does not hold yet is excluded.
         alone.set_held(PartitionId(2), false);
         let others = [P, Q, PartitionId(3)].map(|partition| (partition, Term(0)));
         assert_eq!(promises(&alone, ids(), Hlc(7)).leads, Leads::These(others.into()));
@@ -174,7 +185,7 @@ mod tests {
         assert_eq!((nothing.leads, nothing.through), (Leads::nothing(), Hlc::ZERO));
         lead(&groups, P, 5);
         lead(&groups, Q, 8);
-        // Elected, and its barrier was not applied yet.
+        // Elected, but the barrier entry has not been applied yet.
         groups.update(PartitionId(2), |group| {
             group.leader = Some((node("n1"), Term(4)));
         });
@@ -187,7 +198,7 @@ mod tests {
     fn leadership_that_comes_while_the_promise_is_made_is_not_promised_for() {
         let groups = of_four_partitions();
         lead(&groups, P, 8);
-        // The iterator is asked after the table was looked at for the promise.
+        // The iterator runs after the closed timestamp is computed.
         let late = ids().inspect(|partition| {
             if *partition == P {
                 lead(&groups, Q, 2);

@@ -1,5 +1,6 @@
-//! What the connections to the nodes of other regions are for: a node ships over those that it has dialled ([`shipper`]), and receives
-//! over those that it has accepted: heartbeats, lanes of batches, questions.
+//! Serves cross-region connections. A node ships commits over its outbound connections
+//! ([`shipper`]), and receives heartbeats, lanes of batches and queries over its inbound
+//! connections.
 
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -24,24 +25,23 @@ use crate::replication::serve_fetch::{self, FetchSpan};
 use crate::replication::shipper::{self, ShipperHandle, ShipperMessage};
 use crate::wire::messages::{Introduction, Message};
 
-/// What serves the nodes of other regions.
+/// Peer service for nodes in other regions.
 #[derive(Clone)]
 pub(crate) struct Links {
     pub(crate) context: Arc<NodeContext>,
-    /// In order.
+    /// Partition handles, indexed by partition ID.
     pub(crate) partitions: Arc<[PartitionHandle]>,
-    /// To each node; they learn watermarks from its heartbeats, too.
+    /// One shipper per remote node. Shippers also take watermarks from that node's heartbeats.
     pub(crate) shippers: Arc<[ShipperHandle]>,
 }
 
-/// A node of another region.
+/// A node in another region.
 pub(crate) struct Peer {
     pub(super) region: Arc<PeerRegion>,
-    /// The link to it.
     pub(crate) link: Arc<Link>,
 }
 
-/// Forgets a connection, however its session ends.
+/// Unregisters an inbound connection when its session ends.
 struct Accepted<'a> {
     links: &'a Links,
     peer: &'a Peer,
@@ -67,7 +67,8 @@ impl Links {
         }
     }
 
-    /// The peer of a new connection.
+    /// Returns the peer of a new connection and records whether its auth key differs from the local
+    /// key.
     fn met(&self, theirs: &Introduction) -> Peer {
         let (peer, own) = (self.peer(theirs), self.context.access.rules.auth_key_mark());
         peer.link.set_has_other_auth_key(theirs.auth_key != own);
@@ -95,7 +96,8 @@ impl PeerService for Links {
         let link = self.met(theirs).link;
         let lanes = shipper::open_lanes(connection.as_ref(), self.context.replication.lanes).await?;
         link.set_outbound(Some(Arc::clone(connection)));
-        // Whoever pauses the link closes the connections that are known; this one may have come too late for that.
+        // Pausing closes only registered connections, so recheck in case this connection raced with
+        // a pause.
         if link.is_paused() {
             return Err(ConnectionError::Paused(self.context.identity.region));
         }
@@ -129,7 +131,7 @@ impl PeerService for Links {
             peer: &peer,
             number: number.ok_or(ConnectionError::Paused(context.identity.region))?,
         };
-        // What the node has said on an earlier connection may be of another boot of this one.
+        // A ping from an earlier connection may date from a previous boot.
         peer.link.set_heard_ping(None);
         let applied = Message::Acknowledge(context.partitions.vectors());
         control.sender.send(applied.encode()).await?;
@@ -158,7 +160,7 @@ impl PeerService for Links {
         mut stream: Stream,
     ) -> Result<(), ConnectionError> {
         let context = &self.context;
-        // Whoever has asked may be gone, and a question that fails ends its own stream only: the lanes of the connection go on.
+        // A failed or abandoned query ends only its stream. The connection's lanes are unaffected.
         match first {
             Message::OpenLane { .. } => return self.serve_lane(self.peer(theirs).link, stream).await,
             Message::Fetch {

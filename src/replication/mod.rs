@@ -1,9 +1,11 @@
-//! To and from other regions. Each node dials every node of every other region: on the connection that it has dialled it ships its
-//! region's commits and heartbeats ([`shipper`]); on those that it has accepted it receives (`links`, `inbound`). Where no log has the
-//! commits any more, there are rows (decision 0027).
+//! Cross-region replication. Each node dials every node in every other region. It ships its
+//! region's commits and heartbeats on outbound connections ([`shipper`]) and receives on inbound
+//! connections (`links`, `inbound`). If no log has the required commits, the partition is resynced
+//! from rows (decision 0027).
 //!
-//! What is known of a link, which is one pair of nodes, stands in its [`Link`](crate::context::link::Link); who means a
-//! region asks [`PeerRegion`](crate::context::peer_region::PeerRegion). Must not decide what to get from whom: `model/replication` does.
+//! [`Link`](crate::context::link::Link) holds the state for one pair of nodes, and
+//! [`PeerRegion`](crate::context::peer_region::PeerRegion) the state for a whole region. Decisions
+//! about what to fetch from which region belong in `model/replication`.
 
 mod ask_regions;
 mod digest_alarm;

@@ -1,5 +1,5 @@
-//! Answering a request for commits that another region misses: they are read from the log as they stand there, whoever has
-//! made them (design rule 5).
+//! Serves another region's requests for missing commits. Commits are sent exactly as stored in the
+//! log, regardless of their origin (design rule 5).
 
 use std::ops::ControlFlow;
 use std::sync::Arc;
@@ -17,7 +17,7 @@ use crate::wire::batch::Packer;
 use crate::wire::codec::DecodeError;
 use crate::wire::messages::{Commits, Message};
 
-/// Why a request was not answered.
+/// Error from serving a fetch.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum ServeFetchError {
     #[error(transparent)]
@@ -28,7 +28,7 @@ pub(super) enum ServeFetchError {
     Read(#[from] ReadError),
 }
 
-/// What a fetch asks for.
+/// Inclusive range of one replica's changes requested by a fetch.
 #[derive(Clone, Copy)]
 pub(super) struct FetchSpan {
     pub(super) partition: PartitionId,
@@ -37,7 +37,8 @@ pub(super) struct FetchSpan {
     pub(super) last_seq: Seq,
 }
 
-/// Sends what the log has of the span, in order and without a hole, and then whether that was all.
+/// Sends the longest contiguous prefix of `span` that the log contains, then reports whether that
+/// completed the span.
 pub(super) async fn serve(
     context: &NodeContext,
     stream: &mut Stream,
@@ -50,7 +51,7 @@ pub(super) async fn serve(
     let mut next = span.first_seq;
     while next <= span.last_seq {
         let (store, span) = (Arc::clone(&context.store), *span);
-        // Reading may wait for the disk, and a large batch takes long to compress.
+        // Offload the work, since reading may block and compressing a large batch is slow.
         let read = move || -> Result<Option<(Packer, Bytes, Seq)>, ReadError> {
             let commits = read_some(store.as_ref(), span, next)?;
             let Some(last) = commits.last().map(|(_, last)| *last) else {
@@ -64,7 +65,7 @@ pub(super) async fn serve(
         };
         let read = match context.blocking.run_behind(read).await {
             Ok(read) => read?,
-            Err(_) => break, // The runtime stops.
+            Err(_) => break, // The runtime is shutting down.
         };
         let Some((kept, frame, last)) = read else { break };
         packer = kept;
@@ -79,7 +80,8 @@ pub(super) async fn serve(
     Ok(())
 }
 
-/// Commits of the span from `next` on, as many as fit into a batch, each with its last seq.
+/// Reads one batch of commits from `span`, starting at `next`. Returns each commit with its last
+/// sequence number.
 fn read_some(store: &dyn Store, span: FetchSpan, next: Seq) -> Result<Vec<(Bytes, Seq)>, ReadError> {
     let first = Dot {
         replica: span.replica,
@@ -87,7 +89,7 @@ fn read_some(store: &dyn Store, span: FetchSpan, next: Seq) -> Result<Vec<(Bytes
     };
     let (mut found, mut bytes, mut due) = (Vec::new(), 0, next);
     commits_from(store, span.partition, first, |entry| {
-        // A hole: what lies behind it is of no use to the asker.
+        // Stop at a gap, because the requester cannot apply anything after it.
         if entry.header.first_seq != due {
             return ControlFlow::Break(());
         }
@@ -95,7 +97,7 @@ fn read_some(store: &dyn Store, span: FetchSpan, next: Seq) -> Result<Vec<(Bytes
         due = last.saturating_add(1);
         bytes += entry.commit.len();
         found.push((entry.commit, last));
-        // `>=`: what was asked for is complete.
+        // Stop when the span is complete or the batch is full.
         if last >= span.last_seq || bytes >= limits::BATCH_BYTES_MAX {
             return ControlFlow::Break(());
         }

@@ -1,6 +1,7 @@
-//! From the log to batches: what the outbox says is due, read and packed.
+//! Builds batches by reading the commits that the outbox marks as unsent.
 //!
-//! Commits are found through the index of seqs, so that other regions' entries in between cost next to nothing.
+//! Commits are located through the sequence number index, so interleaved entries from other regions
+//! add almost no cost.
 
 use std::ops::ControlFlow;
 use std::sync::Arc;
@@ -18,42 +19,43 @@ use crate::ports::store::Store;
 use crate::storage::partition::{ReadError, commits_from};
 use crate::wire::messages::{Commits, TracedCommit};
 
-/// Changes that are read without a hand-over to another thread: some tenths of a millisecond's work. Batches of normal operation have fewer; of
-/// a backlog many follow each other, for which clients would wait.
+/// Maximum number of changes read inline, which takes a few tenths of a millisecond. Normal batches
+/// are smaller. A backlog is read on another thread, because its consecutive batches would delay
+/// clients.
 const CHANGES_AT_ONCE_MAX: u64 = 32;
 
-/// A commit that is due.
+/// An encoded commit ready to ship.
 struct Due {
     last: Dot,
     changes: u64,
     bytes: Bytes,
 }
 
-/// Changes of one replica.
+/// Inclusive range of one replica's changes.
 #[derive(Clone, Copy)]
 struct Wanted {
     first: Dot,
     last_seq: u64,
 }
 
-/// What is to be read of a partition.
+/// Ranges to read from one partition's log.
 struct WantedPart {
     partition: PartitionId,
     spans: Vec<Wanted>,
-    /// Commits for which the peer has room.
+    /// Number of further commits that the peer can accept.
     places: u64,
 }
 
-/// What the log has of it.
+/// Result of reading one partition's log.
 enum Found {
     Due(Vec<Due>),
-    /// Not the change that the peer needs next.
+    /// The log is missing the next change that the peer needs.
     Lacks(Dot),
 }
 
 type ReadPart = (PartitionId, Result<Found, ReadError>);
 
-/// What still fits into a batch. One commit goes in any case.
+/// Remaining capacity of a batch. One commit is always allowed, regardless of its size.
 #[derive(Clone, Copy)]
 struct Room {
     changes: u64,
@@ -64,25 +66,27 @@ struct Room {
 pub(super) struct Collected {
     pub(super) commits: Commits,
     pub(super) changes: u64,
-    /// Of the commits, before they are compressed.
+    /// Uncompressed size of the commits.
     pub(super) bytes: usize,
-    /// Those commits that requests have made which are followed.
+    /// Commits in the batch that came from traced requests.
     pub(super) traced: Vec<TracedCommit>,
     pub(super) failures: Vec<(PartitionId, ReadError)>,
 }
 
-/// The partitions of a lane, each first in its turn, so that a busy one does not starve the others. `turn` grows with each batch. Since lanes
-/// take turns too, it goes one partition further in a whole round of them: else a lane would always begin with the same few.
+/// Returns a lane's partitions, rotated so that a busy partition cannot starve the rest.
+///
+/// `turn` increases with each batch on any lane, so the rotation advances once per full round of
+/// lanes. Otherwise a lane would always start with the same few partitions.
 pub(super) fn of_lane(lane: u16, lanes: u16, count: u16, turn: u16) -> impl Iterator<Item = PartitionId> {
     let places = count.saturating_sub(lane).div_ceil(lanes);
     (0..places).map(move |place| PartitionId(lane + (turn / lanes + place) % places * lanes))
 }
 
-/// Collects the next batch of a lane; empty when nothing is due. A partition that cannot be read is held back for
-/// `retry`, the others go on.
+/// Collects a lane's next batch, which is empty if nothing is ready. A partition that cannot be
+/// read is put on hold for `retry` without affecting other partitions.
 ///
 /// # Errors
-/// [`EndedEarly`].
+/// Returns [`EndedEarly`] if the read task panics or the runtime shuts down.
 pub(super) async fn collect(
     context: &NodeContext,
     outbox: &mut Outbox,
@@ -113,7 +117,7 @@ pub(super) async fn collect(
     Ok(take_note(context, outbox, read, now.plus(retry)))
 }
 
-/// Takes note of what goes out, and of what cannot.
+/// Assembles the batch and records sent commits and read failures in the outbox.
 fn take_note(context: &NodeContext, outbox: &mut Outbox, read: Vec<ReadPart>, retry_at: Tick) -> Collected {
     let mut collected = Collected {
         commits: Commits::default(),
@@ -154,7 +158,7 @@ fn take_note(context: &NodeContext, outbox: &mut Outbox, read: Vec<ReadPart>, re
     collected
 }
 
-/// Changes of this region that were not sent yet.
+/// Returns the number of this region's changes that have not been sent.
 pub(super) fn changes_waiting(context: &NodeContext, outbox: &Outbox) -> u64 {
     let own = context.identity.region;
     let ids = context.identity.partitions.ids();
@@ -166,10 +170,10 @@ pub(super) fn changes_waiting(context: &NodeContext, outbox: &Outbox) -> u64 {
     .sum()
 }
 
-/// What was not sent yet of a partition.
+/// Returns the ranges of this region's unsent changes in a partition.
 fn wanted(context: &NodeContext, outbox: &Outbox, partition: PartitionId) -> Vec<Wanted> {
     let own = context.identity.region;
-    // What is in the table is durable.
+    // The partition table only contains durable state.
     context.partitions.read(partition, |view| {
         let durable = view.vector.iter().filter(|dot| dot.replica.region == own);
         let wanted = durable.map(|last| Wanted {
@@ -179,7 +183,7 @@ fn wanted(context: &NodeContext, outbox: &Outbox, partition: PartitionId) -> Vec
             },
             last_seq: last.seq,
         });
-        // `<=`: else everything of this incarnation was sent.
+        // Skip incarnations whose changes have all been sent.
         wanted.filter(|span| span.first.seq <= span.last_seq).collect()
     })
 }
@@ -205,7 +209,7 @@ fn read_parts(store: &dyn Store, parts: Vec<WantedPart>, mut room: Room) -> Vec<
 
 fn read_due(store: &dyn Store, part: &WantedPart, room: Room) -> Result<Found, ReadError> {
     let mut due = Vec::new();
-    // Each commit has one change at least.
+    // Each commit has at least one change, so limiting changes also limits commits.
     let mut left = Room {
         changes: room.changes.min(part.places),
         ..room
@@ -218,7 +222,8 @@ fn read_due(store: &dyn Store, part: &WantedPart, room: Room) -> Result<Found, R
     Ok(Found::Due(due))
 }
 
-/// Reads what fits of the changes wanted; false when the log does not have the next one.
+/// Reads as much of `wanted` as fits in the batch. Returns `false` if the log is missing the next
+/// change.
 fn read_replica(
     store: &dyn Store,
     partition: PartitionId,
@@ -247,7 +252,7 @@ fn read_replica(
         });
         ControlFlow::Continue(())
     })?;
-    // It is whole when it reaches the end, or as far as there was room.
+    // There is no gap if the read filled the batch or reached the end of the range.
     Ok(is_full || next > wanted.last_seq)
 }
 

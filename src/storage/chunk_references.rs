@@ -1,4 +1,5 @@
-//! Who refers to chunks: what the index of references says. It changes with rows (`partition/references.rs`) and with chunks (`node_chunks.rs`).
+//! Queries on the chunk reference index, which is updated along with rows
+//! (`partition/references.rs`) and chunks (`node_chunks.rs`).
 
 use std::collections::BTreeMap;
 use std::ops::ControlFlow;
@@ -16,7 +17,7 @@ pub(super) fn key_of(chunk: ChunkId, referrer: Referrer) -> Vec<u8> {
     ReferenceKey { chunk, referrer }.encode()
 }
 
-/// Visits who refers to a chunk: first whether nobody did, then rows, then manifests.
+/// Visits a chunk's index entries in order: the unreferenced marker, then rows, then manifests.
 fn visit_referrers(
     store: &dyn Store,
     chunk: &ChunkId,
@@ -28,16 +29,16 @@ fn visit_referrers(
     })
 }
 
-/// What the index says of a chunk.
+/// A chunk's state in the reference index.
 #[derive(Default)]
 pub(super) struct Known {
-    /// A row or a manifest refers to it: it must not be removed.
+    /// Whether a row or manifest references the chunk, which prevents its removal.
     pub(super) is_used: bool,
-    /// A row refers to it, itself or through a manifest.
+    /// Whether a row references the chunk, directly or through a manifest.
     pub(super) has_owner: bool,
-    /// It names other chunks.
+    /// Whether the chunk is a manifest that lists other chunks.
     pub(super) is_manifest: bool,
-    /// When somebody found that it has no owner.
+    /// Time at which the chunk was found to have no owner.
     pub(super) unused_since: Option<WallTime>,
 }
 
@@ -52,7 +53,7 @@ impl Known {
                     known.is_used = true;
                     has_owner = row_of(store, &manifest).map(|row| row.is_some());
                 }
-                // What cannot be read may be a reference.
+                // Conservatively treat an undecodable key as a reference.
                 Some(Referrer::Row(_)) | None => (known.is_used, has_owner) = (true, Ok(true)),
             }
             match has_owner {
@@ -64,21 +65,20 @@ impl Known {
         Ok(known)
     }
 
-    /// Whether it has had no owner for so long.
+    /// Returns whether the chunk has had no owner for at least `time`.
     pub(super) fn is_unused_for(&self, time: Duration, now: WallTime) -> bool {
-        // `<=`: exactly so long is enough.
         !self.has_owner && self.unused_since.is_some_and(|since| since.plus(time) <= now)
     }
 }
 
-/// Who refers to a chunk.
+/// Rows and manifests that reference a chunk.
 #[derive(Default, Clone)]
 pub(super) struct Referrers {
     pub(super) has_rows: bool,
     pub(super) manifests: Vec<ChunkId>,
 }
 
-/// The next chunks that something refers to, and whether there are more.
+/// Returns the next page of chunks in the reference index, and whether more follow.
 pub(super) fn referred_after(
     store: &dyn Store,
     after: Option<ChunkId>,
@@ -105,7 +105,7 @@ pub(super) fn referred_after(
     Ok((found, has_more))
 }
 
-/// A row that refers to a chunk itself.
+/// Returns a row that references the chunk directly.
 fn row_of(store: &dyn Store, chunk: &ChunkId) -> Result<Option<RowKey>, StoreError> {
     let mut found = None;
     visit_referrers(store, chunk, |referrer, _| match referrer {
@@ -118,13 +118,13 @@ fn row_of(store: &dyn Store, chunk: &ChunkId) -> Result<Option<RowKey>, StoreErr
     Ok(found)
 }
 
-/// A row that needs a chunk, itself or through a manifest; none if there is no such row.
+/// Returns a row that references the chunk directly or through a manifest, if any.
 pub(super) fn needed_by(store: &dyn Store, chunk: &ChunkId) -> Result<Option<RowKey>, StoreError> {
     let mut needed = Ok(None);
     visit_referrers(store, chunk, |referrer, _| {
         needed = match referrer {
             Some(Referrer::Row(row)) => Ok(Some(row)),
-            // Of those that nobody needs any more there may be many.
+            // Keep scanning past orphaned manifests, of which there may be many.
             Some(Referrer::Manifest(manifest)) if manifest != *chunk => row_of(store, &manifest),
             _ => Ok(None),
         };

@@ -1,7 +1,9 @@
-//! What waits for the committer, and how one batch of it is written. [`CommitterThread`](super::CommitterThread) does it on
-//! a thread; simulation does the same on its own clock.
+//! The group commit queue and the logic for writing one batch.
+//! [`CommitterThread`](super::CommitterThread) drives it on a thread, and the simulator drives it
+//! on a simulated clock.
 //!
-//! What waits is bounded in number and bytes; beyond that the submitter hears [`StoreError::Overloaded`] at once.
+//! The queue is bounded by count and by bytes. Submissions beyond either limit fail immediately
+//! with [`StoreError::Overloaded`].
 
 use std::collections::VecDeque;
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -22,15 +24,17 @@ struct Waiting {
     submitted: VecDeque<Submitted>,
     bytes: usize,
     closed: bool,
-    /// The thread sleeps: only then is a wake-up, a system call, worth its price.
+    /// Whether the committer thread is asleep. A wakeup costs a system call, so it is skipped
+    /// otherwise.
     idle: bool,
-    /// Batches that were taken so far.
+    /// Number of batches dequeued so far.
     batches: u64,
-    /// The last of them is not done.
+    /// Whether the most recently dequeued batch is still in flight.
     is_writing: bool,
 }
 
-/// The sets that wait for a committer: [`CommitterThread`](super::CommitterThread) serves one on a thread, simulation on its own clock.
+/// A queue of write sets waiting to be committed, drained by
+/// [`CommitterThread`](super::CommitterThread) or by the simulator.
 #[derive(Default)]
 pub struct CommitQueue {
     waiting: Mutex<Waiting>,
@@ -45,29 +49,29 @@ impl std::fmt::Debug for CommitQueue {
 
 impl CommitQueue {
     fn lock(&self) -> MutexGuard<'_, Waiting> {
-        // The queue is consistent between any two statements under the lock: a panic elsewhere does not spoil it.
+        // Poisoning is harmless: the queue is consistent between any two statements under the lock.
         self.waiting.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// How many sets wait, and their bytes.
+    /// Returns the number of queued write sets and their total size in bytes.
     #[must_use]
     pub fn waiting(&self) -> (usize, usize) {
         let waiting = self.lock();
         (waiting.submitted.len(), waiting.bytes)
     }
 
-    /// Takes no more sets.
+    /// Stops accepting write sets.
     pub fn close(&self) {
         self.lock().closed = true;
         self.arrived.notify_all();
     }
 
-    /// The next batch, if anything waits. Whoever asks for it is done with the one before.
+    /// Dequeues the next batch, if any, and marks the previous batch as finished.
     pub fn take(&self) -> Option<CommitBatch> {
         Self::gather(&mut self.lock())
     }
 
-    /// Waits for the next batch, as [`Self::take`]; `None` when closed and drained.
+    /// Blocking version of [`Self::take`]. Returns `None` once the queue is closed and drained.
     pub(super) fn wait(&self) -> Option<CommitBatch> {
         let mut waiting = self.lock();
         loop {
@@ -87,7 +91,8 @@ impl CommitQueue {
         let mut batch = CommitBatch::default();
         let mut bytes = 0;
         while let Some(next) = waiting.submitted.front() {
-            // The first goes whatever its size; of the others, those that fit the limit exactly still do (`>`).
+            // The first set is included regardless of its size. `>`: a batch may reach the limit
+            // exactly.
             if !batch.sets.is_empty() && bytes + next.set.size_bytes() > limits::COMMIT_BATCH_BYTES_MAX {
                 break;
             }
@@ -112,7 +117,7 @@ impl CommitQueue {
         }
         let (waiting_sets, waiting_bytes) = (waiting.submitted.len(), waiting.bytes);
         let bytes = waiting_bytes + submitted.set.size_bytes();
-        // A set that is larger than the whole bound goes when nothing else waits.
+        // A set larger than the byte limit is still accepted if the queue is empty.
         let too_many_bytes = bytes > limits::COMMIT_QUEUE_BYTES_MAX && waiting_sets > 0;
         if waiting_sets >= limits::COMMIT_QUEUE_SETS_MAX || too_many_bytes {
             return Err((
@@ -153,15 +158,15 @@ impl Committer for CommitQueue {
     }
 }
 
-/// Sets that are written together, with one fsync if any of them needs it.
+/// Write sets that are written together, with a single fsync if any of them requires one.
 #[derive(Default)]
 pub struct CommitBatch {
     sets: Vec<WriteSet>,
-    /// Of each set.
+    /// One element per write set, in the same order.
     endings: Vec<Ending>,
 }
 
-/// What its submitter wants for a set.
+/// The requested durability and the completion callback of a write set.
 struct Ending {
     durability: Durability,
     done: Completion,
@@ -174,24 +179,24 @@ impl std::fmt::Debug for CommitBatch {
 }
 
 impl CommitBatch {
-    /// What is written, in order.
+    /// Returns the write sets in commit order.
     #[must_use]
     pub fn sets(&self) -> &[WriteSet] {
         &self.sets
     }
 
-    /// How the batch is written: synced if any of its sets asks for that. The others are then safe as well, which costs
-    /// nothing.
+    /// Returns the strictest durability requested in the batch. Deferred sets in a synced batch
+    /// become durable at no extra cost.
     #[must_use]
     pub fn durability(&self) -> Durability {
         let all = self.endings.iter().map(|ending| ending.durability);
         all.fold(Durability::Deferred, Durability::stricter)
     }
 
-    /// Writes the sets; [`CommitBatch::complete`] passes the outcome on.
+    /// Writes the batch. Pass the result to [`CommitBatch::complete`].
     ///
     /// # Errors
-    /// As [`Store::write`].
+    /// See [`Store::write`].
     pub fn write(&self, store: &dyn Store) -> Result<(), StoreError> {
         write(store, &self.sets, self.durability())
     }
@@ -201,7 +206,8 @@ impl CommitBatch {
         let full = matches!(result, Err(StoreError::DiskFull { .. }));
         let retry_alone = full && self.sets.len() > 1;
         for (set, ending) in self.sets.iter().zip(self.endings) {
-            // What may use the reserve must not fail for the company it is in.
+            // A set that may use the disk reserve must not fail because it was batched with sets
+            // that may not.
             let result = if retry_alone && set.reserve_quarters() > 0 {
                 write(store, std::slice::from_ref(set), ending.durability)
             } else {
@@ -212,7 +218,8 @@ impl CommitBatch {
     }
 }
 
-/// Writes; a panic of the store must not leave the submitters without an answer.
+/// Writes `sets`, converting a panic in the store into an error so that submitters always get a
+/// result.
 fn write(store: &dyn Store, sets: &[WriteSet], durability: Durability) -> Result<(), StoreError> {
     catch_unwind(AssertUnwindSafe(|| store.write(sets, durability))).unwrap_or_else(|panic| {
         let detail = format!("the store panicked: {}", panic_text(panic.as_ref()));
@@ -224,7 +231,8 @@ fn write(store: &dyn Store, sets: &[WriteSet], durability: Durability) -> Result
     })
 }
 
-/// Calls a completion. One that panics is a bug of its owner, which must not cost all others the committer.
+/// Calls a completion callback. Catches panics so that a bug in one callback cannot stop the
+/// committer.
 fn complete(done: Completion, result: Result<(), StoreError>) {
     if let Err(panic) = catch_unwind(AssertUnwindSafe(move || done(result))) {
         tracing::error!(

@@ -1,4 +1,4 @@
-//! What a batch is, and whether it is written with an fsync, over the in-memory store.
+//! Tests for batch formation and fsync behavior, using the in-memory store.
 
 use std::sync::mpsc;
 
@@ -25,7 +25,7 @@ fn delete(key: &str) -> WriteSet {
     set
 }
 
-/// Submits a row of so many bytes, whose key is one of them.
+/// Submits a row of `bytes` bytes, including its one-byte key.
 fn submit(queue: &CommitQueue, sender: &mpsc::Sender<Outcome>, number: usize, bytes: usize) {
     let mut set = WriteSet::new();
     set.put(Family::Rows, b"k", &vec![7; bytes - 1]);
@@ -79,7 +79,7 @@ fn a_batch_is_under_way_until_the_next_one_is_asked_for() {
     assert_eq!(queue.batch_under_way(), None);
 }
 
-/// Writes what waits as one batch, as a committer would.
+/// Writes the queued sets as one batch, as a committer would.
 fn write_batch(queue: &CommitQueue, store: &MemoryStore) -> Durability {
     let batch = queue.take().unwrap();
     let durability = batch.durability();

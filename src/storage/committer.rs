@@ -1,12 +1,13 @@
-//! The committer: one thread that writes all the sets that wait with one fsync, or with none if none of them needs it.
+//! Group commit: a single thread writes all queued write sets with one fsync, or without an fsync
+//! if no set requires one.
 //!
-//! Invariant 11 (of docs/architecture.md) has two parts:
-//! - Sets take effect in the order submitted, and completions are called in that order, each exactly once.
-//! - The completion of a synced set is called with `Ok` only after the store has returned from a synced write, that of a
-//!   deferred one after it has returned from any.
+//! Invariant 11 (see docs/architecture.md) has two parts:
+//! - Sets take effect in submission order. Completions are called in that order, each exactly once.
+//! - A synced set completes with `Ok` only after a synced store write has returned. A deferred set
+//!   completes after either kind of write has returned.
 //!
-//! The thread waits for the disk and for nothing else: while it syncs one batch, the next one gathers. Nothing delays a lone
-//! write.
+//! The thread waits only for the disk. The next batch accumulates while the current one is being
+//! synced, so a lone write is never delayed.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::{Arc, Mutex, PoisonError};
@@ -16,30 +17,31 @@ use std::time::{Duration, Instant};
 use crate::ports::store::{Committer, Completion, Durability, Store, WriteSet};
 use crate::storage::commit_queue::{CommitBatch, CommitQueue, panic_text};
 
-/// What happened to one batch.
+/// Statistics for one batch.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct CommitReport {
-    /// Sets in it.
+    /// Number of write sets in the batch.
     pub sets: usize,
-    /// Bytes of their keys and values.
+    /// Total size of the keys and values.
     pub bytes: usize,
-    /// Of write and fsync together.
+    /// Time spent on the write and the fsync.
     pub duration: Duration,
-    /// Whether it was written with an fsync; without one if no set in it needed it.
+    /// Whether the batch was fsynced. The fsync is skipped if no set requires it.
     pub durability: Durability,
-    /// Whether it was written.
+    /// Whether the write succeeded.
     pub written: bool,
-    /// Sets that were waiting for the next batch when this one was done.
+    /// Number of write sets still queued when the batch finished.
     pub waiting_sets: usize,
 }
 
-/// Sees each batch; for metrics. Called on the committer's thread before the batch's completions: it must not block.
+/// Observes batches for metrics. Runs on the committer thread before the batch's completions and
+/// must not block.
 pub trait CommitObserver: Send + Sync + 'static {
-    /// A batch was written, or was not.
+    /// Called after each batch write, whether or not it succeeded.
     fn batch_finished(&self, report: &CommitReport);
 }
 
-/// Looks away.
+/// An observer that does nothing.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct SilentObserver;
 
@@ -47,7 +49,7 @@ impl CommitObserver for SilentObserver {
     fn batch_finished(&self, _report: &CommitReport) {}
 }
 
-/// The committer of a node. Dropping it writes what waits and ends the thread.
+/// A node's committer. Dropping it flushes the queue and stops the thread.
 pub struct CommitterThread {
     queue: Arc<CommitQueue>,
     thread: Mutex<Option<JoinHandle<()>>>,
@@ -57,7 +59,7 @@ impl CommitterThread {
     /// Starts the thread.
     ///
     /// # Errors
-    /// When the system gives no thread.
+    /// Fails if the thread cannot be spawned.
     pub fn start(store: Arc<dyn Store>, observer: Arc<dyn CommitObserver>) -> std::io::Result<Self> {
         let queue = Arc::new(CommitQueue::default());
         let worker = Worker {
@@ -74,8 +76,8 @@ impl CommitterThread {
         })
     }
 
-    /// Takes no more sets, writes those that wait, and returns when all their completions were called. From a completion
-    /// it returns at once, and the rest happens after it.
+    /// Stops accepting write sets, flushes the queue and waits until all completions have run. If
+    /// called from a completion, returns immediately and the flush happens afterward.
     pub fn close(&self) {
         self.queue.close();
         let thread = self.thread.lock().unwrap_or_else(PoisonError::into_inner).take();
@@ -87,7 +89,7 @@ impl CommitterThread {
         }
     }
 
-    /// How many sets wait, and their bytes.
+    /// Returns the number of queued write sets and their total size in bytes.
     #[must_use]
     pub fn waiting(&self) -> (usize, usize) {
         self.queue.waiting()

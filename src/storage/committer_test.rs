@@ -1,4 +1,5 @@
-//! The thread of the committer over the in-memory store; what a batch is, `commit_queue_test.rs` says.
+//! Tests for the committer thread, using the in-memory store. Batching is covered in
+//! `commit_queue_test.rs`.
 
 use std::sync::mpsc;
 

@@ -1,4 +1,4 @@
-//! What every [`Store`] must do: one suite that RocksDB's and the in-memory store both pass.
+//! Conformance suite for [`Store`], run against both RocksDB and the in-memory store.
 
 use std::ops::ControlFlow;
 
@@ -6,11 +6,10 @@ use bytes::Bytes;
 
 use crate::ports::store::{Durability, Family, Store, StoreView, WriteSet};
 
-/// A store under test that can be closed (or killed) and opened again.
+/// A store under test that can be closed or crashed, and then reopened.
 pub(crate) trait Lab {
-    /// The store.
     fn store(&self) -> &dyn Store;
-    /// Kills it and opens it again.
+    /// Closes or crashes the store and reopens it.
     fn reopen(&mut self);
 }
 
@@ -38,7 +37,7 @@ const CHECKS: &[Check] = &[
     writes_of_nothing_are_fine,
 ];
 
-/// Runs the suite, each check on a store of its own.
+/// Runs each check against a fresh store.
 pub(crate) fn check(new_lab: &dyn Fn() -> Box<dyn Lab>) {
     for check in CHECKS {
         check(new_lab().as_mut());
@@ -206,7 +205,7 @@ fn the_last_of_a_range_is_what_a_scan_ends_with(lab: &mut dyn Lab) {
         assert_eq!(store.last(Family::Log, b"", b"z").unwrap(), None);
     };
     check(lab.store());
-    // Ranges that were removed, at either end and in the middle.
+    // Delete ranges at both ends and in the middle.
     for (from, to) in [(b"d", b"z"), (b"a", b"b"), (b"b", b"c")] {
         write(lab.store(), |set| set.delete_range(Family::Rows, from, to));
         check(lab.store());

@@ -1,7 +1,7 @@
-//! CRC-32C (Castagnoli) as RocksDB's write-ahead log uses it, for [`super::wal_tail`].
+//! CRC-32C (Castagnoli) as used in RocksDB's write-ahead log, for [`super::wal_tail`].
 //!
-//! Table-driven and slow by intent: it runs over a few kilobytes at a damaged tail, or to name the file after an open was
-//! refused; never on a path that is measured.
+//! A slow, table-driven implementation is sufficient because it is never on a hot path. It only
+//! checks a few kilobytes of a corrupt tail, or identifies the corrupt file after a failed open.
 
 const POLYNOMIAL_REFLECTED: u32 = 0x82f6_3b78;
 
@@ -27,14 +27,14 @@ const fn build_table() -> [u32; 256] {
     table
 }
 
-/// The checksum of `bytes`.
 pub(super) fn checksum(bytes: &[u8]) -> u32 {
     !bytes.iter().fold(u32::MAX, |remainder, byte| {
         (remainder >> 8) ^ TABLE[usize::from((remainder ^ u32::from(*byte)).to_le_bytes()[0])]
     })
 }
 
-/// The checksum as RocksDB stores it: rotated and offset, so that a checksum over bytes that hold checksums stays sound.
+/// Returns the checksum in RocksDB's stored form. It is rotated and offset so that checksums remain
+/// effective over data with embedded checksums.
 pub(crate) fn masked_checksum(bytes: &[u8]) -> u32 {
     checksum(bytes).rotate_right(15).wrapping_add(0xa282_ead8)
 }

@@ -1,8 +1,10 @@
-//! Keeps a reserve of free space on the data folder's volume: writes are refused before the disk is full.
+//! Reserves free space on the data directory's volume by rejecting writes before the disk is full.
 //!
-//! Invariant 12: a refused write has not touched the disk, so that the caller may simply try again. A full disk would hit
-//! RocksDB in the middle of a write, a flush or a compaction instead. Readings are cached (statvfs costs a system call), and
-//! taken by the writers themselves: there is no thread. Reads never come here.
+//! Invariant 12: a rejected write has not touched the disk, so the caller can safely retry. Without
+//! the reserve, RocksDB would run out of space in the middle of a write, flush or compaction.
+//!
+//! Free-space readings are cached to avoid a `statvfs` call per write. Writers refresh them, so no
+//! background thread is needed. Reads bypass the check.
 
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -16,7 +18,8 @@ use crate::ports::store::{StoreError, WriteSet};
 struct Reading {
     taken: Instant,
     free_bytes: u64,
-    /// Bytes that this store has written since; an estimate of what is gone of `free_bytes`.
+    /// Bytes written by this store since the reading. Estimates how much of `free_bytes` has been
+    /// used.
     written_bytes: u64,
 }
 
@@ -26,7 +29,7 @@ impl Reading {
     }
 }
 
-/// The guard in front of every write.
+/// The free-space check that precedes every write.
 #[derive(Debug)]
 pub(super) struct DiskReserve {
     folder: PathBuf,
@@ -51,7 +54,7 @@ impl DiskReserve {
         self.reserve_bytes.store(reserve_bytes, Ordering::Relaxed);
     }
 
-    /// Free bytes of the volume, for users other than root; read now.
+    /// Returns the bytes available to unprivileged users on the volume, bypassing the cache.
     pub(super) fn free_bytes(&self) -> Result<u64, StoreError> {
         let volume = rustix::fs::statvfs(&self.folder).map_err(|error| StoreError::Engine {
             path: self.folder.clone(),
@@ -60,12 +63,12 @@ impl DiskReserve {
         Ok(volume.f_bavail.saturating_mul(volume.f_frsize))
     }
 
-    /// Admits a write, or refuses it with [`StoreError::DiskFull`].
+    /// Admits a write, or rejects it with [`StoreError::DiskFull`].
     pub(super) fn admit(&self, sets: &[WriteSet]) -> Result<(), StoreError> {
         let bytes = sets.iter().map(|set| set.size_bytes() as u64).sum();
         let quarters = sets.iter().map(WriteSet::reserve_quarters).min().unwrap_or(0);
         let reserve_bytes = self.reserve_bytes() - self.reserve_bytes() / 4 * quarters;
-        // `<` : a write that leaves exactly the reserve is fine.
+        // `<`: a write that leaves exactly the reserve is allowed.
         let too_little = |reading: &Reading| reading.estimate_bytes().saturating_sub(bytes) < reserve_bytes;
 
         let mut slot = self.reading.lock().unwrap_or_else(PoisonError::into_inner);
@@ -73,7 +76,7 @@ impl DiskReserve {
             Some(reading) if still_holds(&reading) => reading,
             _ => self.read()?,
         };
-        // Nobody is refused on an estimate alone: space that the log had preallocated is not gone twice.
+        // Never reject based on the estimate alone, because it counts preallocated WAL space twice.
         if too_little(&reading) && reading.written_bytes > 0 {
             reading = self.read()?;
         }
@@ -92,16 +95,16 @@ impl DiskReserve {
         Ok(())
     }
 
-    /// Whether a write of so many bytes would be admitted.
+    /// Checks whether a write of size `bytes` would be admitted.
     pub(super) fn check(&self, bytes: u64) -> Result<(), StoreError> {
         if bytes == 0 {
             return self.admit(&[]);
         }
         let free_bytes = self.free_bytes()?;
-        // `<`: as a write.
+        // `<`: the same boundary as in `admit`.
         if free_bytes.saturating_sub(bytes) < self.reserve_bytes() {
             return Err(StoreError::DiskFull {
-                // As it would be.
+                // The space that would remain after the write.
                 free_bytes: free_bytes.saturating_sub(bytes),
                 reserve_bytes: self.reserve_bytes(),
                 path: self.folder.clone(),
@@ -110,8 +113,8 @@ impl DiskReserve {
         Ok(())
     }
 
-    /// Whether there is room to reopen the store after a failure, which may write `bytes`. Half of the reserve must be
-    /// there, as for a trim: it is what the reserve is for.
+    /// Checks that there is enough space to reopen the store after a failure, which may write
+    /// `bytes`. The reserve exists for such cases, so only half of it must be free, as for a trim.
     pub(super) fn admit_recovery(&self, bytes: u64) -> Result<(), StoreError> {
         let free_bytes = self.free_bytes()?;
         let needed_bytes = bytes.max(self.reserve_bytes() / 2);
@@ -125,7 +128,7 @@ impl DiskReserve {
         Ok(())
     }
 
-    /// Forgets the cached reading: the next write looks at the volume itself.
+    /// Discards the cached reading so that the next write queries the volume.
     pub(super) fn forget_reading(&self) {
         *self.reading.lock().unwrap_or_else(PoisonError::into_inner) = None;
     }

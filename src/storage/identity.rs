@@ -1,8 +1,9 @@
-//! Whose data a folder holds, and in which format: checked before anything else is read from it.
+//! The owner and format version of a data directory, checked before anything else is read from it.
 //!
-//! Kept in family `meta` under one key as JSON, so that a person and any later version can read it. `format_version` is
-//! looked at first and alone: a folder of a newer version is refused by that number, whatever else it says. A folder of
-//! another region, node, cluster or partition count is never touched.
+//! The identity is stored as JSON under one key in the `meta` family, so that operators and future
+//! versions can read it. `format_version` is parsed first, so a newer format is rejected regardless
+//! of the other fields. A directory with a different region, node, cluster or partition count is
+//! never modified.
 
 use std::ops::ControlFlow;
 use std::path::{Path, PathBuf};
@@ -14,145 +15,129 @@ use crate::model::ids::{ClusterName, Incarnation, NodeId, PartitionCount, Region
 use crate::model::mutation::{self, Mutation};
 use crate::ports::store::{Durability, Family, Store, StoreError, WriteSet};
 
-/// The format of data folders that this version writes, and the only one that it reads. In format 1 the configurations of
-/// namespaces lay in all partitions; in format 2 rows did not say of which type they are. In format
-/// 3, chunk addresses had no scope.
+/// The only data directory format that this version reads and writes.
+///
+/// Format 1 spread namespace configurations over all partitions. In format 2, rows did not record
+/// their type. In format 3, chunk addresses had no scope.
 pub const FORMAT_VERSION: u32 = 4;
 
-/// The key of the identity in family `meta`. Keys of others start with another byte.
+/// Key of the identity in the `meta` family. All other keys start with a different byte.
 pub const IDENTITY_KEY: &[u8] = b"\x01identity";
 
-/// What a data folder says about itself.
+/// The identity stored in a data directory.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Identity {
-    /// The format of all else in the folder.
+    /// Format version of all other data in the directory.
     pub format_version: u32,
-    /// The cluster.
     pub cluster: ClusterName,
-    /// The region.
     pub region: RegionId,
-    /// The node.
     pub node: NodeId,
-    /// The number of partitions, fixed for ever.
+    /// Number of partitions, fixed when the cluster is created.
     pub partitions: PartitionCount,
-    /// The incarnation of the region that writes from this folder.
+    /// The region incarnation that writes from this directory.
     pub incarnation: Incarnation,
 }
 
-/// What the configuration says that the folder should be.
+/// The identity that the configuration requires of the data directory.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ExpectedIdentity {
-    /// The cluster.
     pub cluster: ClusterName,
-    /// The region.
     pub region: RegionId,
-    /// The node.
     pub node: NodeId,
-    /// The number of partitions.
     pub partitions: PartitionCount,
-    /// The time: a new folder begins a new incarnation.
+    /// The current time, from which the incarnation of a new directory is derived.
     pub now: WallTime,
 }
 
-/// Why a data folder is not used.
+/// The reason a data directory cannot be used.
 #[derive(Debug, thiserror::Error)]
 pub enum IdentityError {
-    /// It belongs to somebody else.
+    /// The directory belongs to a different cluster, region or node.
     #[error(
         "the data directory {folder} belongs to {what} {found}, but this process was started as \
          {what} {expected}; start it with the data directory of {what} {expected} (or an empty \
          one), or as {what} {found}"
     )]
     Other {
-        /// The data folder.
         folder: PathBuf,
         /// `cluster`, `region` or `node`.
         what: &'static str,
-        /// What the folder says.
+        /// The stored value.
         found: String,
-        /// What the configuration says.
+        /// The configured value.
         expected: String,
     },
-    /// It was made for another number of partitions.
+    /// The directory was created with a different partition count.
     #[error(
         "the data directory {folder} has {found} partitions, but the configuration specifies \
          {expected}; the count is fixed when a cluster is created: set it back to {found}, or \
          start with an empty data directory in a new cluster"
     )]
     OtherPartitions {
-        /// The data folder.
         folder: PathBuf,
-        /// What the folder says.
+        /// The stored partition count.
         found: u16,
-        /// What the configuration says.
+        /// The configured partition count.
         expected: u16,
     },
-    /// A newer version of atoll wrote it.
+    /// The directory was written by a newer version of Atoll.
     #[error(
         "the data directory {folder} has format {found}, but this version of atoll reads formats \
          up to {supported}; use the version of atoll that wrote it, or a newer one"
     )]
     Newer {
-        /// The data folder.
         folder: PathBuf,
-        /// Its format.
+        /// The stored format version.
         found: u64,
-        /// What this version reads.
+        /// The format version that this binary reads.
         supported: u32,
     },
-    /// A version of atoll wrote it whose records would be read as others now.
+    /// The directory has an older format whose records this version would misinterpret.
     #[error(
         "the data directory {folder} has format {found}, but this version of atoll reads only \
          format {supported}, which stores records differently; use the version of atoll that \
          wrote it, or start with empty data directories in all regions and reload the data"
     )]
     Older {
-        /// The data folder.
         folder: PathBuf,
-        /// Its format.
+        /// The stored format version.
         found: u64,
-        /// What this version reads.
+        /// The format version that this binary reads.
         supported: u32,
     },
-    /// There are data but no identity.
+    /// The directory contains data but no identity.
     #[error(
         "the data directory {folder} contains data but no identity; it is corrupt or is not an \
          atoll data directory: use another directory, or restore this one from a backup"
     )]
-    Missing {
-        /// The data folder.
-        folder: PathBuf,
-    },
-    /// The identity cannot be understood.
+    Missing { folder: PathBuf },
+    /// The identity cannot be parsed.
     #[error(
         "the identity of the data directory {folder} cannot be read ({text:?}); restore the \
          directory from a backup"
     )]
     Unreadable {
-        /// The data folder.
         folder: PathBuf,
-        /// What is there, cut at 200 bytes.
+        /// The stored value, truncated to 200 bytes.
         text: String,
-        /// What is wrong with it.
         #[source]
         source: serde_json::Error,
     },
     /// The store failed.
     #[error("the identity of the data directory {folder} could not be read or written")]
     Store {
-        /// The data folder.
         folder: PathBuf,
-        /// How.
         #[source]
         source: StoreError,
     },
 }
 
-/// Checks that the folder is what the configuration expects; makes an empty one so, in a new incarnation.
+/// Checks that the directory matches the configuration. Initializes an empty directory with the
+/// expected identity and a new incarnation.
 ///
 /// # Errors
-/// [`IdentityError`]; nothing was changed then.
+/// Returns [`IdentityError`] without changing the directory.
 pub fn check_or_create(
     store: &dyn Store,
     folder: &Path,
@@ -183,10 +168,11 @@ pub fn check_or_create(
     Ok(identity)
 }
 
-/// What the folder says about itself; `None` if nothing.
+/// Returns the stored identity, or `None` if the directory has no identity.
 ///
 /// # Errors
-/// [`IdentityError::Newer`], [`IdentityError::Older`], [`IdentityError::Unreadable`], [`IdentityError::Store`].
+/// [`IdentityError::Newer`], [`IdentityError::Older`], [`IdentityError::Unreadable`],
+/// [`IdentityError::Store`].
 pub fn read(store: &dyn Store, folder: &Path) -> Result<Option<Identity>, IdentityError> {
     let bytes = store
         .get(Family::Meta, IDENTITY_KEY)
@@ -194,11 +180,11 @@ pub fn read(store: &dyn Store, folder: &Path) -> Result<Option<Identity>, Identi
     bytes.map(|bytes| decode(folder, &bytes)).transpose()
 }
 
-/// Begins a new incarnation, durably: for a region restored from a backup or re-admitted. It is later than that of the folder, which
-/// must have an identity, and than the one that others know.
+/// Durably starts a new incarnation for a region that was restored from a backup or readmitted. The
+/// new incarnation is later than both the stored one and `known`, the one reported by peers.
 ///
 /// # Errors
-/// As [`read`]; [`IdentityError::Missing`] if there is none.
+/// See [`read`]. Returns [`IdentityError::Missing`] if the directory has no identity.
 pub fn bump_incarnation(
     store: &dyn Store,
     folder: &Path,
@@ -239,14 +225,14 @@ fn compare(folder: &Path, found: &Identity, expected: &ExpectedIdentity) -> Resu
     Ok(())
 }
 
-/// The bytes of an identity.
+/// Serializes an identity as JSON.
 pub(crate) fn encode(identity: &Identity) -> Vec<u8> {
     serde_json::to_vec(identity).expect("an identity always serializes to JSON")
 }
 
-/// Reads what [`encode`] wrote.
+/// Parses the output of [`encode`].
 pub(crate) fn decode(folder: &Path, bytes: &[u8]) -> Result<Identity, IdentityError> {
-    /// All that every version, however new, promises.
+    /// The only field that every format version is guaranteed to have.
     #[derive(Deserialize)]
     struct Promise {
         format_version: u64,
@@ -288,7 +274,7 @@ fn write(store: &dyn Store, folder: &Path, identity: &Identity) -> Result<(), Id
 fn holds_data(store: &dyn Store) -> Result<bool, StoreError> {
     let mut found = false;
     for family in Family::ALL {
-        // No key consists of 64 bytes 0xff: all start with a tag or a partition number.
+        // This range covers all keys, because every key starts with a tag or a partition number.
         store.scan(family, b"", &[0xff; 64], &mut |_, _| {
             found = true;
             ControlFlow::Break(())

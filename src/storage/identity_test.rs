@@ -1,4 +1,4 @@
-//! The bytes of an identity, and every way in which a folder may not be ours.
+//! Tests for the encoding of the node identity and for detecting a mismatched data directory.
 
 use super::*;
 use crate::storage::MemoryStore;
@@ -69,7 +69,7 @@ fn a_folder_of_somebody_else_or_of_another_version_is_refused_in_words() {
         ("us-east-1", "us-east-2", "belongs to node us-east-2"),
         (":64", ":128", "has 128 partitions"),
         (":4", ":3", "start with empty data directories"),
-        // Whatever else it says.
+        // A newer format is reported as such even if it has unknown fields.
         (":4,", ":7,\"later\":{},", "reads formats up to 4"),
         ("atoll", "UPPER", "restore the directory from a backup"),
         (GOLDEN, "{}", "cannot be read"),

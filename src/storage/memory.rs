@@ -1,8 +1,9 @@
-//! The store in memory, with the crash semantics of a disk: for simulation and for unit tests of what sits on the port.
+//! An in-memory store with the crash semantics of a disk, for simulation and unit tests.
 //!
-//! Of each write that is not synced it remembers what was there before. [`MemoryStore::crash`] undoes these, but for the
-//! first ones, of which the caller says how many a disk may have written back. Faults are injected by the caller.
-//! Deterministic: no clock, no randomness, ordered maps.
+//! The store keeps an undo record for each unsynced write. [`MemoryStore::crash`] rolls these
+//! writes back, except for a caller-chosen prefix that is treated as having reached the disk. The
+//! caller also injects faults. The store is deterministic: it uses ordered maps and no clock or
+//! randomness.
 
 use std::collections::BTreeMap;
 use std::ops::Bound;
@@ -17,10 +18,10 @@ use crate::ports::store::{
 };
 
 type Rows = BTreeMap<Bytes, Bytes>;
-/// What the keys of a write held before it, in the order in which it changed them.
+/// The previous values of the keys that a write changed, in the order it changed them.
 type Before = Vec<(Family, Bytes, Option<Bytes>)>;
 
-/// By family. The maps are shared with scans under way and with views, and copied when written to meanwhile.
+/// One map per family. The maps are shared copy-on-write with views and running scans.
 #[derive(Debug, Default, Clone)]
 struct Tables([Arc<Rows>; Family::ALL.len()]);
 
@@ -72,34 +73,35 @@ impl Tables {
     }
 }
 
-/// How an injected failure leaves the write that it hits; the writer sees [`StoreError::OutcomeUnknown`] either way.
+/// The actual outcome of a write hit by an injected failure. The writer gets
+/// [`StoreError::OutcomeUnknown`] in both cases.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum FailedWrite {
-    /// It is not there after the store was reopened.
+    /// The write is absent after the store is reopened.
     Lost,
-    /// It had reached the log, and is there after the store was reopened.
+    /// The write reached the WAL and is visible after the store is reopened.
     Landed,
 }
 
 #[derive(Debug, Default)]
 struct State {
-    /// What reads see.
+    /// The data visible to reads.
     live: Tables,
-    /// What undoes each write since the last synced one, oldest first.
+    /// Undo records for the writes since the last sync, oldest first.
     deferred: Vec<Before>,
-    /// A write that has failed after its bytes had reached the log.
+    /// A write that failed after reaching the WAL.
     landed: Option<Vec<WriteSet>>,
     full: bool,
     failures: Vec<FailedWrite>,
     view_error: Option<StoreError>,
     read_error: Option<StoreError>,
-    /// A write failed: the next one reopens the store first.
+    /// Set after a failed write. The next write reopens the store first.
     suspect: bool,
     generation: u64,
 }
 
 impl State {
-    /// As RocksDB does: replays the log, and keeps what it found for good.
+    /// Replays the WAL and makes the result durable, as RocksDB does.
     fn reopen(&mut self) {
         self.deferred.clear();
         if let Some(sets) = self.landed.take() {
@@ -110,24 +112,24 @@ impl State {
     }
 }
 
-/// A store without a disk. Clones share the data, so that a "restarted" node finds it again.
+/// An in-memory store. Clones share the data, so it survives a simulated node restart.
 #[derive(Debug, Clone, Default)]
 pub struct MemoryStore {
     state: Arc<Mutex<State>>,
 }
 
 impl MemoryStore {
-    /// An empty store.
+    /// Creates an empty store.
     #[must_use]
     pub fn new() -> Self {
         Self::default()
     }
 
-    /// Loses power: of the deferred writes, the first `keep_deferred` happen to be on the disk, the others are gone. All
-    /// synced ones are there. Counts as a reopening.
+    /// Simulates a power loss and reopens the store. All synced writes and the first
+    /// `keep_deferred` deferred writes survive.
     pub fn crash(&self, keep_deferred: usize) {
         let mut state = self.state();
-        // `<=`: what has landed came after all of them.
+        // `<=`: a failed write that reached the WAL comes after all deferred writes.
         if keep_deferred <= state.deferred.len() {
             state.landed = None;
         }
@@ -139,24 +141,26 @@ impl MemoryStore {
         state.reopen();
     }
 
-    /// How many deferred writes a crash may take or leave now.
+    /// Returns the number of unsynced writes that a crash could lose.
     #[must_use]
     pub fn deferred_writes(&self) -> usize {
         let state = self.state();
         state.deferred.len() + usize::from(state.landed.is_some())
     }
 
-    /// While set, writes are refused with [`StoreError::DiskFull`], but for those that may use the reserve of a disk.
+    /// Simulates a full disk. Writes fail with [`StoreError::DiskFull`] unless they may use the
+    /// disk reserve.
     pub fn set_full(&self, full: bool) {
         self.state().full = full;
     }
 
-    /// The next `count` writes fail with [`StoreError::OutcomeUnknown`]; the store then recovers as RocksDB's does.
+    /// Makes the next `count` writes fail with [`StoreError::OutcomeUnknown`]. The store then
+    /// recovers like the RocksDB store.
     pub fn fail_next_writes(&self, count: usize, outcome: FailedWrite) {
         self.state().failures = vec![outcome; count];
     }
 
-    /// While set, whoever opens a view gets this error.
+    /// Makes opening a view fail with `error` until it is cleared.
     pub fn set_view_error(&self, error: Option<StoreError>) {
         self.state().view_error = error;
     }
@@ -196,7 +200,7 @@ impl Store for MemoryStore {
         if from >= to {
             return Ok(());
         }
-        // Not under the lock: `visit` may use the store.
+        // Release the lock first, because `visit` may use the store.
         let rows = Arc::clone(self.readable(family)?.live.rows(family));
         for (key, value) in rows.range::<[u8], _>(half_open(from, to)) {
             if visit(key, value).is_break() {
@@ -273,7 +277,7 @@ impl Store for MemoryStore {
     }
 }
 
-/// The maps as they were. Never ends: it pins no files.
+/// A snapshot of the tables. It never expires because it pins no files.
 struct MemoryView(Tables);
 
 impl StoreView for MemoryView {

@@ -1,8 +1,9 @@
-//! Where bytes become durable: the RocksDB store, the in-memory store with crash semantics for simulation, the
-//! committer, the chunks of objects, and the identity of a data folder.
+//! Durable storage: the RocksDB store, an in-memory store with crash semantics for simulation, the
+//! committer, object chunks, and the data directory identity.
 //!
-//! Implements the ports of [`crate::ports::store`] and [`crate::ports::chunks`]. Apart from [`partition`], and from [`NodeChunks`] and [`verify_chunks`](fn@verify_chunks),
-//! which know what refers to chunks, it knows nothing of rows, commits or partitions: what the keys and values mean is the business of `wire` and `model`.
+//! Implements the ports in [`crate::ports::store`] and [`crate::ports::chunks`]. Keys and values
+//! are opaque here; `wire` and `model` define their meaning. The exceptions are [`partition`], and
+//! [`NodeChunks`] and [`verify_chunks`](fn@verify_chunks), which track chunk references.
 
 mod chunk_references;
 mod chunks;

@@ -1,10 +1,13 @@
-//! The chunks of a node with what refers to them: which it lacks, and which are garbage.
+//! Tracks references to a node's chunks in order to find missing chunks and collect garbage.
 //!
-//! Rows refer to chunks, and so do manifests, which are chunks that name others. Both stand in the index of references; so does since when
-//! no row has needed a chunk. A manifest is never here without its references: they are written before it, and go after it.
+//! Chunks are referenced by rows and by manifests, which are chunks that list other chunks. The
+//! reference index records both kinds, as well as the time since which no row has needed a chunk. A
+//! manifest's references are written before the manifest and deleted after it, so a stored manifest
+//! always has them.
 //!
-//! A chunk goes when for the grace time nobody has put it and no row has needed it, and no manifest names it. So whoever is about to refer to one that was put or
-//! referred to lately need not tell anybody (decision 0039).
+//! A chunk is deleted once no manifest lists it and it has been neither put nor needed by a row for
+//! the grace period. A writer can therefore reference a recently put or referenced chunk without
+//! coordination (decision 0039).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -24,23 +27,24 @@ use crate::wire::keys::references::Referrer;
 use crate::wire::manifest;
 use crate::wire::values::encode_unused_since;
 
-/// Entries of the index that change together: so few are written though the disk is full ([`WriteSet::is_trim`]).
+/// Maximum number of index changes per write set. Sets this small are accepted even on a full disk
+/// ([`WriteSet::is_trim`]).
 const CHANGES_TOGETHER: usize = 128;
-/// A key of the index, and its value; none removes it.
+/// An index key and its new value. `None` deletes the key.
 type Change = (Vec<u8>, Option<Vec<u8>>);
 
-/// A chunk that no row of this node has needed for the grace time. It may still be kept by a put, a pin or a manifest.
+/// A chunk that no row on this node has needed for the grace period. A put, a pin or a manifest may
+/// still keep it alive.
 #[derive(Debug)]
 pub struct Garbage {
     pub id: ChunkId,
-    /// It names others.
     is_manifest: bool,
 }
 
-/// Some chunks, as the index has them.
+/// The result of checking a page of chunks against the reference index.
 #[derive(Default)]
 struct Looked {
-    /// What it is to say from now on.
+    /// Updates to apply to the index.
     changes: Vec<Change>,
     garbage: Vec<Garbage>,
 }
@@ -70,18 +74,18 @@ impl Looked {
     }
 }
 
-/// The chunks of a node. Whatever is put or removed goes through this.
+/// A node's chunks and their reference index. All puts and removals must go through this type.
 pub struct NodeChunks {
     chunks: Arc<dyn ChunkStore>,
     store: Arc<dyn Store>,
     committer: Arc<dyn Committer>,
     blocking: BlockingWork,
-    /// Held by all who store manifests. Whoever removes references of manifests has it alone.
+    /// Held shared while storing a manifest, and exclusively while deleting manifest references.
     manifests: RwLock<()>,
 }
 
 impl NodeChunks {
-    /// Chunks, and the store that has the rows which refer to them.
+    /// Wraps `chunks`. `store` holds the rows that reference them.
     #[must_use]
     pub fn new(
         chunks: Arc<dyn ChunkStore>,
@@ -98,13 +102,14 @@ impl NodeChunks {
         }
     }
 
-    /// What is here, to read and to pin it.
+    /// Returns the underlying chunk store, for reading and pinning.
     #[must_use]
     pub fn stored(&self) -> &dyn ChunkStore {
         self.chunks.as_ref()
     }
 
-    /// Stores a chunk: it is durable when this returns. Gives its id, and of a manifest the chunks that it names, which may not be here.
+    /// Stores a chunk durably and returns its ID. For a manifest, also returns the listed chunks,
+    /// which may be missing locally.
     ///
     /// # Errors
     /// [`ChunkError::Store`].
@@ -120,12 +125,13 @@ impl NodeChunks {
             let key = key_of(*chunk, Referrer::Manifest(id));
             references.put(Family::References, &key, &[]);
         }
-        // Synced: after a crash the manifest is there.
+        // Synced, because the manifest survives a crash and its references must too.
         self.write(references, Durability::Synced).await?;
         let put = self.chunks.put(chunk).await;
         drop(not_removed);
         if put.is_err() {
-            // Its references would keep what it names. What cannot be removed now is found by the next search.
+            // Stale references would keep the listed chunks alive. If this cleanup fails, the next
+            // scan removes them.
             let referrers = Referrers {
                 has_rows: false,
                 manifests: vec![id],
@@ -137,7 +143,8 @@ impl NodeChunks {
         Ok((put?, named))
     }
 
-    /// Those of the chunks that rows need and that are not here, by the partition of such a row.
+    /// Returns the subset of `chunks` that rows need but that is missing locally, grouped by the
+    /// partition of a referencing row.
     ///
     /// # Errors
     /// [`ChunkError::Store`].
@@ -180,8 +187,8 @@ impl NodeChunks {
         Ok(self.look(check).await?)
     }
 
-    /// Looks at the next references behind a chunk, and gives those chunks that are not here. References of manifests that are gone, as a crash
-    /// leaves them, go.
+    /// Scans one page of references following `after` and returns the chunks that are missing
+    /// locally. Also deletes orphaned manifest references, which a crash can leave behind.
     ///
     /// # Errors
     /// [`ChunkError::Store`].
@@ -211,7 +218,8 @@ impl NodeChunks {
         })
     }
 
-    /// Removes the references of manifests that are not here and that nobody needs, and gives these.
+    /// Deletes the references held by manifests that are both absent and unused. Returns those
+    /// manifests.
     async fn forget_manifests(
         &self,
         referred: &BTreeMap<ChunkId, Referrers>,
@@ -220,10 +228,11 @@ impl NodeChunks {
         if lost.is_empty() {
             return Ok(lost);
         }
-        // From here on nobody is about to store one of them.
+        // Exclude concurrent manifest puts.
         let _alone = self.manifests.write().await;
         let look = move |store: &dyn Store| {
-            // One whose write has failed half-way may be here after all, when the store is opened anew.
+            // A manifest whose write failed partway may turn out to exist once the store is
+            // reopened.
             store.recover()?;
             let mut unused = Vec::new();
             for manifest in lost {
@@ -247,7 +256,8 @@ impl NodeChunks {
         Ok(gone)
     }
 
-    /// Looks at the next chunks behind one. Gives those that are garbage, and where to go on.
+    /// Scans one page of chunks following `after`. Returns the garbage and the cursor for the next
+    /// page.
     ///
     /// # Errors
     /// [`ChunkError::Store`].
@@ -288,13 +298,13 @@ impl NodeChunks {
         Ok((garbage, next))
     }
 
-    /// Removes what is still garbage, and tells how much was.
+    /// Removes the chunks that are still garbage and returns how many were removed.
     ///
     /// # Errors
-    /// [`ChunkError::Store`]: some may be removed.
+    /// [`ChunkError::Store`]. Some chunks may already have been removed.
     pub async fn remove(&self, garbage: Vec<Garbage>, grace: Duration) -> Result<u64, ChunkError> {
         let (mut removed, mut chunks) = (0, Vec::new());
-        // Manifests first: what they name can go with them.
+        // Remove manifests first, so that the chunks they list can be removed in the same pass.
         for Garbage { id, is_manifest } in garbage {
             match is_manifest {
                 true => removed += self.remove_manifest(id, grace).await?,
@@ -317,7 +327,7 @@ impl NodeChunks {
             Ok(bytes) => bytes
                 .and_then(|bytes| manifest::decode(&bytes))
                 .unwrap_or_default(),
-            // Its references are found after the next start.
+            // The scan after the next restart cleans up its references.
             Err(ChunkError::Damaged { .. }) => Vec::new(),
             Err(error) => return Err(error),
         };
@@ -331,20 +341,20 @@ impl NodeChunks {
         Ok(removed)
     }
 
-    /// Asked by the chunk store when it is about to remove something.
+    /// Returns the liveness check that the chunk store runs just before removing a chunk.
     fn is_used(&self) -> IsUsed {
         let store = Arc::clone(&self.store);
         Arc::new(move |chunk: &ChunkId| Ok(Known::read(store.as_ref(), chunk)?.is_used))
     }
 
-    /// Reads the index, which may wait for the disk.
+    /// Runs an index read as blocking work, because it may wait for the disk.
     async fn look<T: Send + 'static>(
         &self,
         look: impl FnOnce(&dyn Store) -> Result<T, StoreError> + Send + 'static,
     ) -> Result<T, StoreError> {
         let store = Arc::clone(&self.store);
         let looked = self.blocking.run(move || look(store.as_ref())).await;
-        // The runtime stops.
+        // The result is missing only if the runtime is shutting down.
         looked.unwrap_or(Err(StoreError::Closed))
     }
 

@@ -1,4 +1,5 @@
-//! What is garbage and what is missing, also while others store the same chunks and refer to them.
+//! Tests for chunk garbage collection and missing-chunk detection, including races with clients
+//! that store and reference the same chunks.
 
 use std::ops::ControlFlow;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -29,7 +30,8 @@ impl Committer for WriteAtOnce {
     }
 }
 
-/// After references the next write fails half-way, and turns out to have been made.
+/// A committer that writes the references and then makes the next store write report failure even
+/// though it is applied.
 struct FailAfterReferences(Arc<MemoryStore>);
 
 impl Committer for FailAfterReferences {
@@ -67,14 +69,14 @@ impl Lab {
         put.unwrap().0
     }
 
-    /// Stores a manifest that names these chunks.
+    /// Stores a manifest that lists `chunks`.
     async fn put_manifest(&self, chunks: &[ChunkId]) -> ChunkId {
         let (id, named) = self.chunks.put(manifest_of(chunks).into()).await.unwrap();
         assert_eq!(named, chunks);
         id
     }
 
-    /// A row refers to chunks from now on, or does not any more.
+    /// Adds or removes a row's references to `chunks`.
     fn set_needed(&self, row: usize, chunks: &[ChunkId], is_needed: bool) {
         let key = Key::new(&format!("k{row}")).unwrap();
         let record = RecordId::new("photos".parse().unwrap(), RecordType::Object, key);
@@ -84,7 +86,7 @@ impl Lab {
             let key = ReferenceKey::of_row(chunk, &row);
             match is_needed {
                 true => set.put(Family::References, &key, &[]),
-                // As `partition/references.rs` does it.
+                // Mirrors the row writer, which also clears the unused-since marker.
                 false => {
                     set.delete(Family::References, &key);
                     set.delete(Family::References, &key_of(*chunk, Referrer::Nobody));
@@ -94,7 +96,7 @@ impl Lab {
         self.store.write(&[set], Durability::Deferred).unwrap();
     }
 
-    /// Looks at all chunks once.
+    /// Runs one full garbage collection pass and returns the number of chunks removed.
     async fn collect(&self) -> u64 {
         let (mut removed, mut after) = (0, None);
         loop {
@@ -179,7 +181,7 @@ async fn a_manifest_keeps_what_it_names_and_leaves_nothing_behind() {
         "a manifest and its chunks share one grace period"
     );
     assert_eq!((lab.put(b"a").await, lab.put(b"b").await), (a, b));
-    // It may be needed again, by whoever has the same bytes.
+    // Uploading the same content brings the manifest back into use.
     assert_eq!(lab.put_manifest(&[a, b]).await, manifest);
     lab.set_needed(1, &[manifest], true);
     lab.clock.pass(GRACE * 2);
@@ -247,7 +249,7 @@ async fn a_manifest_that_is_there_though_its_write_has_failed_has_its_references
     let committer = Arc::new(FailAfterReferences(Arc::clone(&lab.store)));
     let rows = Arc::<MemoryStore>::clone(&lab.store);
     let chunks = NodeChunks::new(Arc::new(files), rows, committer, BlockingWork::AtOnce);
-    // It begins a file.
+    // This put creates the segment file.
     let (chunk, _) = chunks.put(Bytes::from_static(b"a").into()).await.unwrap();
     let manifest = manifest_of(&[chunk]);
     let id = ChunkId::of(&manifest);
@@ -371,17 +373,19 @@ async fn a_stopped_node_tells_what_is_missing_damaged_and_unused() {
     assert_eq!((chunks.damaged.count, chunks.missing.count), (3, 1));
 }
 
-/// Clients that need a few chunks for a moment each, while time passes and garbage is collected.
+/// Shared state for clients that briefly reference chunks while the clock advances and garbage
+/// collection runs.
 struct Race {
     lab: Lab,
-    /// No time passes while one of them stores something: nobody may take longer than the grace time until a row refers to it.
+    /// Stops the clock while a client stores chunks, because a row must reference a new chunk
+    /// within the grace period.
     time: RwLock<()>,
     removed: AtomicU64,
     is_over: AtomicBool,
 }
 
 const CONTENTS: usize = 31;
-/// Ends when so many were removed, or never will be.
+/// Number of removals after which the race ends, unless the round limit is reached first.
 const REMOVALS: u64 = 200;
 const ROUNDS_MAX: usize = 50_000;
 
@@ -427,7 +431,8 @@ impl Race {
         }
     }
 
-    /// Nothing that is needed may count as gone with its manifest.
+    /// Runs the missing-chunk scan, whose cleanup of orphaned manifest references must not remove
+    /// live ones.
     async fn search(self: Arc<Self>) {
         while !self.is_over.load(Ordering::SeqCst) {
             self.lab.chunks.missing_after(None).await.unwrap();

@@ -1,13 +1,15 @@
-//! The store on RocksDB: one database per data folder, in `db/` of it; the rest of the folder is left to others.
+//! The RocksDB store. Each data directory has one database, in `db/`. Other components own the rest
+//! of the directory.
 //!
-//! Invariants (numbers of docs/architecture.md):
-//! - 10: a write that returned under [`Durability::Synced`] is there after any crash, or the next open is refused.
-//! - 12: a write that was refused ([`StoreError::DiskFull`]) left nothing behind.
-//! - 14: after a write whose outcome is unknown, no further write is taken until the database was reopened, which replays what
-//!   reached the log; [`Store::generation`] then counts on. RocksDB's own resumption is not used: it may keep a write
-//!   in memory that the log has lost.
+//! Invariants (numbered as in docs/architecture.md):
+//! - 10: an acknowledged [`Durability::Synced`] write survives any crash, or else the next open
+//!   fails.
+//! - 12: a write rejected with [`StoreError::DiskFull`] has no effect.
+//! - 14: after a write with an unknown outcome, no writes are accepted until the database is
+//!   reopened, which replays the WAL and increments [`Store::generation`]. RocksDB's built-in
+//!   resume is not used, because it can keep a write in memory that the WAL has lost.
 //!
-//! It must not interpret keys or values. Views have threads of their own (`rocks_view.rs`), nothing else has.
+//! Keys and values are opaque to this module. Only views have dedicated threads (`rocks_view.rs`).
 
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -27,71 +29,73 @@ use super::wal_tail::TruncatedTail;
 use crate::model::limits;
 use crate::ports::store::{Durability, Family, Store, StoreError, StoreView, Update, Visit, WriteSet};
 
-/// So many files at level 0 of a family slow writes down; the default of RocksDB.
+/// Number of level-0 files in a family at which writes are slowed down. This is the RocksDB
+/// default.
 const SLOWDOWN_FILES: u32 = 20;
-/// Where whole ranges are removed: logs that were cut, and copies that are installed.
+/// Families that receive range deletions from log truncation and snapshot installation.
 const TRIMMED: [Family; 4] = [Family::Log, Family::LogSeqs, Family::Raft, Family::Staging];
 
-/// What was found when the store was opened.
+/// Findings from opening the store.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct OpenReport {
-    /// An incomplete last write that was dropped, now or at an earlier open, since [`RocksStore::forget_torn_tail`].
+    /// A torn final write that was discarded by this open, or by an earlier one since the last
+    /// [`RocksStore::forget_torn_tail`].
     pub truncated_tail: Option<TruncatedTail>,
     /// Whether the store is new.
     pub created: bool,
 }
 
-/// How the engine is doing; for metrics and status.
+/// RocksDB statistics for metrics and status output.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct EngineStats {
-    /// Rows not yet flushed, in bytes.
+    /// Total size of the memtables.
     pub memtable_bytes: u64,
-    /// Indexes and filters outside the block cache, in bytes.
+    /// Memory used by indexes and filters outside the block cache.
     pub table_readers_bytes: u64,
-    /// What the block cache holds, in bytes.
+    /// Current block cache usage.
     pub block_cache_bytes: u64,
-    /// What compactions still have to rewrite, in bytes (an estimate).
+    /// Estimated amount of data that compactions still have to rewrite.
     pub pending_compaction_bytes: u64,
-    /// What the tables take on disk, in bytes.
+    /// Total size of the SST files.
     pub table_files_bytes: u64,
-    /// Whether writes wait for flushes or compactions.
+    /// Whether writes are stalled waiting for flushes or compactions.
     pub is_write_stopped: bool,
-    /// How often writes were slowed down for flushes or compactions since the last open.
+    /// Number of write slowdowns caused by flushes or compactions since the last open.
     pub write_delays: u64,
-    /// How often they were stopped.
+    /// Number of write stops since the last open.
     pub write_stops: u64,
     /// Flushes and compactions that failed since the last open.
     pub background_errors: u64,
-    /// Free on the volume, in bytes.
+    /// Free space on the volume.
     pub free_bytes: u64,
-    /// Kept free on it, in bytes.
+    /// Space that is kept free on the volume.
     pub reserve_bytes: u64,
 }
 
-/// The store in one data folder.
+/// The RocksDB store of one data directory.
 pub struct RocksStore {
     folder: PathBuf,
     resources: Resources,
     reserve: DiskReserve,
-    /// `None` only while it is being reopened, or after that failed. The lock is held for the clone of the pointer, and
-    /// for writing while reopening.
+    /// `None` only while reopening or after a failed reopen. Readers hold the lock just long enough
+    /// to clone the `Arc`. Reopening holds it exclusively.
     engine: RwLock<Option<Arc<DB>>>,
-    /// A write failed half-way: the database has to be reopened before the next.
+    /// Set when a write fails partway. The database must be reopened before the next write.
     suspect: AtomicBool,
-    /// Something was removed whose space was not reclaimed.
+    /// Whether there are range deletions whose space has not been reclaimed.
     has_trimmed: AtomicBool,
-    /// When reopening was last tried; held while it is.
+    /// Time of the last reopen attempt. The lock is held during an attempt.
     reopening: Mutex<Option<Instant>>,
     generation: AtomicU64,
     views: Views,
 }
 
 impl RocksStore {
-    /// Opens the store in the data folder `folder`, and creates it if there is none.
+    /// Opens the store in the data directory `folder`, creating it if necessary.
     ///
     /// # Errors
-    /// [`StoreError::Corrupted`] names the damaged file; [`StoreError::Engine`] says so when another process has the
-    /// folder; [`StoreError::DiskFull`].
+    /// Returns [`StoreError::Corrupted`] with the name of the corrupt file, [`StoreError::Engine`]
+    /// if another process has locked the directory, or [`StoreError::DiskFull`].
     pub fn open(folder: &Path, config: RocksConfig) -> Result<(Self, OpenReport), StoreError> {
         let resources = Resources::new(config);
         let reserve = DiskReserve::new(folder.to_owned(), config.disk_reserve_bytes);
@@ -110,7 +114,7 @@ impl RocksStore {
             reserve,
             engine: RwLock::new(Some(Arc::new(engine))),
             suspect: AtomicBool::new(false),
-            has_trimmed: AtomicBool::new(true), // Perhaps, before.
+            has_trimmed: AtomicBool::new(true), // A previous run may have trimmed.
             reopening: Mutex::new(None),
             generation: AtomicU64::new(1),
             views: Views::default(),
@@ -124,16 +128,17 @@ impl RocksStore {
         ))
     }
 
-    /// The data folder.
+    /// Returns the data directory.
     #[must_use]
     pub fn folder(&self) -> &Path {
         &self.folder
     }
 
-    /// Takes away the mark of a torn log end: whoever calls has drawn the consequence, durably.
+    /// Clears the torn WAL tail marker. The caller must first have durably handled the possible
+    /// data loss.
     ///
     /// # Errors
-    /// When the folder cannot be written.
+    /// Fails if the data directory is not writable.
     pub fn forget_torn_tail(&self) -> Result<(), StoreError> {
         torn_tail::forget(&self.folder)
     }
@@ -144,17 +149,18 @@ impl RocksStore {
         self.reserve.forget_reading();
     }
 
-    /// The process is about to end: whoever waits for a compaction ([`Store::reclaim`]) need not any more. There must be no writes after it.
+    /// Cancels background work at shutdown, which unblocks callers waiting for a compaction in
+    /// [`Store::reclaim`]. No writes may follow.
     pub fn end_compactions(&self) {
         if let Some(db) = &*self.engine.read().unwrap_or_else(PoisonError::into_inner) {
             db.cancel_all_background_work(false);
         }
     }
 
-    /// How the engine is doing. Costs some microseconds and a system call.
+    /// Returns RocksDB statistics. Costs a few microseconds and one system call.
     ///
     /// # Errors
-    /// When the store cannot be used now, or the volume cannot be asked.
+    /// Fails if the store is unavailable or the volume's free space cannot be read.
     pub fn engine_stats(&self) -> Result<EngineStats, StoreError> {
         let db = self.engine()?;
         let sum = |property: &str| -> Result<u64, StoreError> {
@@ -198,7 +204,7 @@ impl RocksStore {
         if let Some(db) = current() {
             return Ok(db);
         }
-        // Reopening failed before. Reads try again as well: there may be no more writes.
+        // An earlier reopen failed. Reads retry it too, because another write may never arrive.
         self.recover()?;
         current().ok_or(StoreError::Closed)
     }
@@ -213,7 +219,8 @@ impl RocksStore {
         if let Some(db) = slot.take() {
             self.views.end_all();
             if Arc::strong_count(&db) > 1 {
-                // Perhaps by who reclaims space, and would wait for a compaction for minutes. That is done again later.
+                // The other holder may be `reclaim`, which could wait minutes for a compaction.
+                // Cancel the compaction and redo it later.
                 db.cancel_all_background_work(false);
                 self.has_trimmed.store(true, Ordering::Release);
             }
@@ -231,7 +238,8 @@ impl RocksStore {
                 Ok(())
             }
             Err(error) => {
-                // Still suspect, so that no write gets to it. Where even this fails, reads come back here.
+                // Fall back to read-only mode. `suspect` stays set, which blocks writes. If this
+                // also fails, the next read retries the reopen.
                 *slot = rocks_open::open_read_only(&self.folder, &self.resources)
                     .ok()
                     .map(Arc::new);
@@ -240,8 +248,8 @@ impl RocksStore {
         }
     }
 
-    /// After it has met the end of the disk, the engine makes no compaction whose inputs are larger than the free space, though little may
-    /// be left of them. It forgets that when it is opened anew.
+    /// Reopens the database to clear RocksDB's out-of-space state. In that state, RocksDB skips any
+    /// compaction whose inputs exceed the free space, even if the output would be small.
     fn forget_full_disk(&self) -> Result<(), StoreError> {
         let db = self.engine()?;
         let of_read = |error: rocksdb::Error| rocks_errors::of_read(&self.folder, &error);
@@ -249,17 +257,18 @@ impl RocksStore {
         if number("rocksdb.background-errors")?.unwrap_or(0) == 0 {
             return Ok(());
         }
-        // Where writes are held back, a flush waits for compactions, which may never come.
+        // During a write stall, a flush waits for compactions that may never run.
         let is_held_back = number("rocksdb.is-write-stopped")?.unwrap_or(0) != 0
             || number("rocksdb.actual-delayed-write-rate")?.unwrap_or(0) != 0
-            // A flush waits as well where one more file would hold writes back.
+            // A flush also waits if one more file would cause a stall.
             || Family::ALL.into_iter().any(|family| {
                 let files = db.property_value_cf(handle(&db, family), "rocksdb.num-files-at-level0");
                 let files = files.ok().flatten().and_then(|files| files.trim().parse::<u32>().ok());
                 files.is_some_and(|files| files + 1 >= SLOWDOWN_FILES)
             });
         if !is_held_back {
-            // What is in the write-ahead log only would need its space once more.
+            // Flush first, because unflushed WAL data would need its space a second time during the
+            // reopen.
             for family in Family::ALL {
                 db.flush_cf(handle(&db, family)).map_err(of_read)?;
             }
@@ -279,7 +288,8 @@ impl RocksStore {
     }
 
     fn batch(db: &DB, sets: &[WriteSet]) -> WriteBatch {
-        // With room for what RocksDB puts around keys and values: growing step by step would copy all of it several times.
+        // Preallocate, including RocksDB's framing overhead, to avoid repeated copies as the batch
+        // grows.
         let bytes: usize = sets.iter().map(WriteSet::size_bytes).sum();
         let mut batch = WriteBatch::with_capacity_bytes(bytes + bytes / 8 + 64);
         for (family, update) in sets.iter().flat_map(WriteSet::iter) {
@@ -287,7 +297,8 @@ impl RocksStore {
             match update {
                 Update::Put { key, value } => batch.put_cf(family, key, value),
                 Update::Delete { key } => batch.delete_cf(family, key),
-                // RocksDB takes an inverted range into its log, and then fails on it at every start.
+                // RocksDB would write an inverted range to its WAL and then fail on it at every
+                // startup.
                 Update::DeleteRange { from, to } if from >= to => {}
                 Update::DeleteRange { from, to } => batch.delete_range_cf(family, from, to),
             }
@@ -319,7 +330,7 @@ impl Store for RocksStore {
             }
             iterator.next();
         }
-        // An iterator ends at the first error as it does at the end of the range.
+        // An iterator also stops on an error, so check its status.
         iterator
             .status()
             .map_err(|error| rocks_errors::of_read(&self.folder, &error))
@@ -386,7 +397,7 @@ impl Store for RocksStore {
         }
         let mut last_attempt = self.reopening.lock().unwrap_or_else(PoisonError::into_inner);
         if !self.suspect.load(Ordering::Acquire) {
-            return Ok(self.generation()); // another thread did it meanwhile
+            return Ok(self.generation()); // Another thread recovered first.
         }
         self.reserve
             .admit_recovery(rocks_open::reopening_bytes(&self.folder))?;
@@ -407,7 +418,7 @@ impl Store for RocksStore {
         if !is_full || !self.has_trimmed.load(Ordering::Acquire) {
             return Ok(());
         }
-        // Reopening may have failed the last time, and a full disk refuses the writes that would try it again.
+        // The last reopen may have failed, and a full disk rejects the writes that would retry it.
         self.recover()?;
         self.forget_full_disk()?;
         let db = self.engine()?;
@@ -418,7 +429,8 @@ impl Store for RocksStore {
             db.compact_range_cf_opt(handle(&db, family), None::<&[u8]>, None::<&[u8]>, &options);
         }
         self.reserve.forget_reading();
-        // The engine does not say whether it was done. Before, there were no errors.
+        // Manual compaction returns no status, so check the background error count, which was zero
+        // before.
         let errors = db.property_int_value("rocksdb.background-errors");
         if errors.is_ok_and(|count| count == Some(0)) {
             return Ok(());
@@ -432,7 +444,8 @@ impl Store for RocksStore {
 }
 
 impl Drop for RocksStore {
-    /// Makes deferred writes durable. A store under suspicion is left as it is: the next open sorts it out.
+    /// Makes deferred writes durable. After a failed write, skips the sync and leaves recovery to
+    /// the next open.
     fn drop(&mut self) {
         let slot = self.engine.get_mut().unwrap_or_else(PoisonError::into_inner);
         let Some(db) = slot.take() else { return };
@@ -442,7 +455,7 @@ impl Drop for RocksStore {
         {
             tracing::warn!(folder = %self.folder.display(), %error, "failed to sync the write-ahead log at shutdown; deferred writes may be lost");
         }
-        // Whoever opens the folder next must find it free.
+        // Release the database lock before returning, so that the directory can be reopened.
         drop(wait_until_unshared(db));
     }
 }
@@ -452,14 +465,14 @@ pub(super) fn handle(db: &DB, family: Family) -> &ColumnFamily {
         .expect("all families are opened or created with the database")
 }
 
-/// A count among `name: count, …`, as RocksDB writes some of its statistics.
+/// Extracts a count from RocksDB statistics of the form `name: count, …`.
 fn count_in(statistics: &str, name: &str) -> u64 {
     let mut entries = statistics.split([',', '\n']);
     let found = entries.find_map(|entry| entry.trim().strip_prefix(name)?.strip_prefix(": "));
     found.and_then(|count| count.trim().parse().ok()).unwrap_or(0)
 }
 
-/// The database itself once no read uses it any more, or the pointer back after a while.
+/// Waits until no reader holds `db` and unwraps it. Returns the `Arc` as the error on timeout.
 fn wait_until_unshared(mut db: Arc<DB>) -> Result<DB, Arc<DB>> {
     let deadline = Instant::now() + Duration::from_millis(limits::STORE_REOPEN_WAIT_MS);
     loop {

@@ -1,7 +1,7 @@
-//! What an error of RocksDB means for the store: the one place that reads its messages.
+//! Maps RocksDB errors to store errors. This is the only module that parses RocksDB's messages.
 //!
-//! RocksDB's errors reach us as text; the kind is its first words, the file is somewhere in it or nowhere. Every error
-//! that leaves here names the data folder, and the damaged file where it can be found.
+//! RocksDB reports errors as text that starts with the error kind and sometimes names a file. The
+//! mapped errors name the data directory and, if it can be identified, the corrupt file.
 
 use std::path::Path;
 
@@ -10,7 +10,7 @@ use rocksdb::ErrorKind;
 use super::wal_tail;
 use crate::ports::store::StoreError;
 
-/// For reads, and for all else that has no better rule.
+/// Maps a read error. Also the fallback for other operations.
 pub(super) fn of_read(folder: &Path, error: &rocksdb::Error) -> StoreError {
     let detail = error.as_ref().to_owned();
     match error.kind() {
@@ -26,10 +26,12 @@ pub(super) fn of_read(folder: &Path, error: &rocksdb::Error) -> StoreError {
     }
 }
 
-/// For writes. Only where RocksDB refused the batch before touching the log is the outcome known.
+/// Maps a write error. The outcome is known only if RocksDB rejected the batch before writing to
+/// the WAL.
 pub(super) fn of_write(folder: &Path, error: &rocksdb::Error) -> StoreError {
     match error.kind() {
-        // Found by a compaction or a read before: RocksDB takes no more writes, and reopening would not help.
+        // Once a compaction or read has found corruption, RocksDB rejects all writes and reopening
+        // does not help.
         ErrorKind::Corruption | ErrorKind::InvalidArgument | ErrorKind::NotSupported => {
             of_read(folder, error)
         }
@@ -40,7 +42,7 @@ pub(super) fn of_write(folder: &Path, error: &rocksdb::Error) -> StoreError {
     }
 }
 
-/// For a failed open of `database` (inside `folder`).
+/// Maps a failure to open `database`, which is inside `folder`.
 pub(super) fn of_open(folder: &Path, database: &Path, free_bytes: u64, error: &rocksdb::Error) -> StoreError {
     let text = error.as_ref();
     if is_lock_held(text) {
@@ -66,7 +68,8 @@ pub(super) fn of_open(folder: &Path, database: &Path, free_bytes: u64, error: &r
     of_read(folder, error)
 }
 
-/// Adds the damaged log file to a message that names no file: RocksDB says only `checksum mismatch` for those.
+/// Appends the location of the WAL corruption if the message names no file. RocksDB reports WAL
+/// corruption only as `checksum mismatch`.
 fn with_file(database: &Path, text: &str) -> String {
     if [".sst", ".log", "MANIFEST-", "CURRENT", "OPTIONS-"]
         .iter()
@@ -87,7 +90,8 @@ fn with_file(database: &Path, text: &str) -> String {
 }
 
 fn is_lock_held(text: &str) -> bool {
-    // The first when another process holds it, the second when this one does.
+    // The first message means that another process holds the lock, the second that this process
+    // does.
     text.contains("While lock file") || text.contains("lock hold by current process")
 }
 

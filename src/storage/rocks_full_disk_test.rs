@@ -1,4 +1,5 @@
-//! Full disks and failed writes: what is refused, what goes on, and how the store comes back without a restart.
+//! Tests for full disks and failed writes: writes are rejected, reads continue, and the store
+//! recovers without a restart.
 
 use std::fs;
 use std::ops::ControlFlow;
@@ -32,7 +33,7 @@ fn a_full_disk_refuses_writes_and_nothing_else_until_there_is_space() {
     assert_eq!(store.generation(), 1);
 }
 
-/// Puts 20 entries of 200 kB into a table of their own, and removes the first `removed` of them.
+/// Flushes 20 entries of 200 kB to one SST file, then deletes the first `removed` entries.
 fn write_and_trim(store: &RocksStore, removed: u8) {
     for number in 0..20u8 {
         let mut value = vec![0; 200_000];
@@ -73,7 +74,7 @@ fn space_that_could_not_be_given_back_is_not_taken_for_done() {
     let folder = tempfile::tempdir().unwrap();
     let (store, _) = open(folder.path());
     write_and_trim(&store, 10);
-    // In an entry that stays, so that the compaction reads it.
+    // Corrupt a live entry, which the compaction has to read.
     flip(&newest(folder.path(), "sst"), 3_000_000);
     store.set_disk_reserve_bytes(u64::MAX);
     for _ in 0..2 {
@@ -89,8 +90,8 @@ fn a_suspect_store_is_reopened_before_the_next_write_and_counts_its_generation()
     store.suspect.store(true, Ordering::Release);
     put(&store, "b", b"2");
     assert_eq!((store.generation(), keys(&store).len()), (2, 2));
-    // Again at once: the pause between attempts is kept, nothing is written, and recovery comes by itself. Where this
-    // thread itself pauses for as long, it is once more.
+    // A second failure within the reopen interval rejects the write, and the store recovers once
+    // the interval has passed. The loop retries in case this thread stalls for the whole interval.
     let (error, generation) = loop {
         let generation = store.generation();
         store.suspect.store(true, Ordering::Release);
@@ -122,17 +123,17 @@ fn reopening_gives_way_to_a_scan_under_way() {
     assert_eq!(keys(&store), ["a"]);
 }
 
-/// Writes until the store refuses; gives the error and how many writes were acknowledged.
+/// Writes until the store fails. Returns the error and the number of acknowledged writes.
 ///
-/// Not faster than the store flushes. A write that finds too much waiting to be flushed is held back by the engine, and when
-/// the flush fails for want of space meanwhile, it never comes back, whatever space there is: the engine's own recovery
-/// waits for that writer (`DBImpl::DelayWrite` here, `DBImpl::ResumeImpl` there).
+/// Waits for flushes between writes to avoid a RocksDB deadlock. If a flush runs out of space while
+/// a writer is stalled in `DBImpl::DelayWrite`, that writer never returns, even after space is
+/// freed, because recovery in `DBImpl::ResumeImpl` waits for it.
 fn fill(store: &RocksStore, from: u32) -> (StoreError, u32) {
     for number in from.. {
         while is_flushing(store) {
             std::thread::sleep(Duration::from_millis(1));
         }
-        // Incompressible, so that tables take what logs take.
+        // The value is incompressible, so SST files take as much space as the write-ahead log.
         let value: Vec<u8> = (0..200_000u32)
             .map(|n| (n ^ number).wrapping_mul(2_654_435_761).to_be_bytes()[1])
             .collect();
@@ -143,7 +144,7 @@ fn fill(store: &RocksStore, from: u32) -> (StoreError, u32) {
     unreachable!("the volume is finite")
 }
 
-/// Whether something waits to be flushed and no flush has failed.
+/// Returns whether a flush is pending and no flush has failed.
 fn is_flushing(store: &RocksStore) -> bool {
     let db = store.engine().unwrap();
     let waiting = db.property_int_value_cf(handle(&db, Family::Rows), "rocksdb.num-immutable-mem-table");
@@ -161,7 +162,8 @@ fn count(store: &RocksStore) -> u32 {
     count
 }
 
-/// `memtable_bytes` decides what hits the end of the disk: a flush or the write-ahead log.
+/// Fills the disk, frees space and checks recovery. `memtable_bytes` determines whether a flush or
+/// the write-ahead log runs out of space first.
 fn a_disk_fills_up_and_gets_space_again(memtable_bytes: usize) {
     let Some(volume) = SmallVolume::mount(96) else {
         println!("skipped: mounting a small volume is not allowed here");
@@ -179,7 +181,8 @@ fn a_disk_fills_up_and_gets_space_again(memtable_bytes: usize) {
     println!("after {acknowledged} writes: {error}");
     assert!(matches!(error, StoreError::OutcomeUnknown { .. }), "{error}");
     assert!(count(&store) >= acknowledged, "reads should still work");
-    // Where there is too little space, recovery is not tried; were it tried and failed, reads would still go on.
+    // Recovery is skipped while space is too low. Reads must keep working even after a failed
+    // reopen.
     if store.recover().is_err() {
         assert!(count(&store) >= acknowledged, "reads should still work");
         if store.reopen().is_err() {

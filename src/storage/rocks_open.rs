@@ -1,6 +1,8 @@
-//! Opens the database of a data folder: what must be true before RocksDB may touch it, and what is reported after.
+//! Opens the database in a data directory. Runs safety checks before RocksDB modifies any file, and
+//! reports the findings.
 //!
-//! Invariant 13: nothing is created over data. RocksDB would take a folder that lost its `CURRENT` for a new one.
+//! Invariant 13: a database is never created over existing data. RocksDB would treat a directory
+//! that has lost its `CURRENT` file as new.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -17,7 +19,8 @@ pub(super) fn database_folder(folder: &Path) -> PathBuf {
     folder.join("db")
 }
 
-/// Creates the folders, durably: RocksDB syncs what is inside its own, not the entries that lead there.
+/// Creates the directories durably. RocksDB syncs the contents of its own directory, but not the
+/// parent directories.
 fn create_folders(folder: &Path, database: &Path) -> Result<(), StoreError> {
     if database.is_dir() {
         return Ok(());
@@ -40,7 +43,8 @@ fn create_folders(folder: &Path, database: &Path) -> Result<(), StoreError> {
     Ok(())
 }
 
-/// RocksDB takes a folder without `CURRENT` for a new one, and would then delete the tables in it as left-overs.
+/// Fails if a directory without `CURRENT` contains data files. RocksDB would treat it as new and
+/// delete the tables as obsolete.
 fn refuse_lost_current(folder: &Path, database: &Path) -> Result<(), StoreError> {
     let entries = fs::read_dir(database).map_err(|error| StoreError::Engine {
         path: folder.to_owned(),
@@ -64,15 +68,15 @@ fn refuse_lost_current(folder: &Path, database: &Path) -> Result<(), StoreError>
     }
 }
 
-/// What an open database comes with.
+/// An open database and the findings from opening it.
 pub(super) struct Opened {
     pub(super) engine: DB,
     pub(super) truncated_tail: Option<TruncatedTail>,
     pub(super) created: bool,
 }
 
-/// Opens the database in the data folder, and creates it if there is none. A torn end of its log is told before it is
-/// gone.
+/// Opens the database in the data directory, creating it if necessary. Reports a torn WAL tail to
+/// `note_torn_tail` before recovery discards it.
 pub(super) fn open(
     folder: &Path,
     resources: &Resources,
@@ -86,10 +90,10 @@ pub(super) fn open(
         refuse_lost_current(folder, &database)?;
     }
     let truncated_tail = inspect_log(folder, &database)?;
-    // Before RocksDB touches the log: afterwards nothing tells of it.
+    // Report the torn tail first, because RocksDB's recovery leaves no trace of it.
     truncated_tail.as_ref().map(note_torn_tail).transpose()?;
     let failed = |error: rocksdb::Error| {
-        // The reading only tells how full the disk is; the error itself is known without it.
+        // The free space is only informational, so a failure to read it is ignored.
         rocks_errors::of_open(folder, &database, reserve.free_bytes().unwrap_or(0), &error)
     };
     let options = resources.database();
@@ -116,7 +120,8 @@ pub(super) fn open(
     })
 }
 
-/// Opens the database without writing a byte, so that reads go on while it cannot be opened properly.
+/// Opens the database without writing to disk, so that reads can continue while a read-write open
+/// is failing.
 pub(super) fn open_read_only(folder: &Path, resources: &Resources) -> Result<DB, rocksdb::Error> {
     let database = database_folder(folder);
     let options = resources.database();
@@ -124,7 +129,8 @@ pub(super) fn open_read_only(folder: &Path, resources: &Resources) -> Result<DB,
     DB::open_cf_descriptors_read_only(&options, &database, families, false)
 }
 
-/// What reopening may write, in bytes: what the logs hold becomes tables, with new logs and a new manifest beside them.
+/// Estimates the bytes that a reopen may write: the WAL contents flushed to tables, plus new log
+/// and manifest files.
 pub(super) fn reopening_bytes(folder: &Path) -> u64 {
     const NEW_FILES_BYTES: u64 = 4 * 1024 * 1024;
     let entries = fs::read_dir(database_folder(folder))

@@ -1,7 +1,7 @@
-//! How RocksDB is tuned: one place for every option, each with its reason.
+//! All RocksDB options, with the rationale for each.
 //!
-//! Invariant 10: nothing here may trade away an acknowledged write. The number and size of everything that RocksDB keeps is
-//! bounded by [`RocksConfig`] and by `model/limits.rs`.
+//! Invariant 10: no option may put an acknowledged write at risk. RocksDB's resource use is bounded
+//! by [`RocksConfig`] and `model/limits.rs`.
 
 use std::collections::BTreeSet;
 
@@ -13,51 +13,56 @@ use rocksdb::{
 use crate::model::limits;
 use crate::ports::store::Family;
 
-/// What an operator may set.
+/// Operator-configurable RocksDB settings.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct RocksConfig {
-    /// Blocks, indexes and filters kept in memory, in bytes; shared by all families.
+    /// Size of the cache for data blocks, indexes and filters, shared by all families.
     pub block_cache_bytes: usize,
-    /// Rows not yet flushed, in bytes, all families together. While a flush is under way a little more may be held.
+    /// Total memtable budget across all families. It may be exceeded slightly during a flush.
     pub memtable_bytes: usize,
-    /// Free space of the volume, in bytes, below which writes are refused: room for compactions, and for the machine.
+    /// Free-space threshold below which writes are rejected. Leaves space for compactions and the
+    /// rest of the system.
     pub disk_reserve_bytes: u64,
 }
 
-/// Of families whose keys grow behind a front part, such as the entries of a partition's log: the bytes of that part.
+/// Returns the prefix length in bytes for families whose keys are written sequentially within a
+/// prefix, such as a partition's log entries.
 fn growing_prefix(family: Family) -> Option<usize> {
     match family {
-        // Partition.
+        // The prefix is the partition.
         Family::Log | Family::LogSeqs => Some(2),
-        // Tag and partition: its state is written again with each entry. Partition and tag: so is how far its group is, and the group's
-        // entries come one after the other.
+        // `Meta` keys start with tag and partition, and every entry rewrites the partition state.
+        // `Raft` keys start with partition and tag. Every entry rewrites the applied position, and
+        // Raft entries are sequential.
         Family::Meta | Family::Raft => Some(3),
         _ => None,
     }
 }
 
-/// For options that can be set by text only.
+/// Applies options that can only be set through an option string.
 fn with_text(options: &mut Options, text: String) -> Options {
     options
         .get_options_from_string(text)
         .expect("RocksDB supports this option")
 }
 
-/// An insertion begins where the last one with the same front part was, instead of searching the whole memtable: each search is some
-/// twenty cache misses, and there are several for each write.
+/// Makes each memtable insert start at the previous insert with the same prefix. A full search
+/// costs about twenty cache misses, and each write needs several searches.
 fn with_insert_hints(options: &mut Options, prefix_bytes: usize) -> Options {
     let hints = format!("memtable_insert_with_hint_prefix_extractor=rocksdb.FixedPrefix.{prefix_bytes}");
     with_text(options, hints)
 }
 
-/// A memtable is flushed at so many range tombstones, however small it is: the first read after each new one sorts them all.
+/// Flushes a memtable, regardless of its size, once it reaches the range tombstone limit. The first
+/// read after each new tombstone sorts all of them.
 fn with_few_tombstones(options: &mut Options) -> Options {
     let most = limits::STORE_RANGE_TOMBSTONES_MAX;
     with_text(options, format!("memtable_max_range_deletions={most}"))
 }
 
 impl Default for RocksConfig {
-    /// 256 MiB of cache, 128 MiB of memtables (an idle node with 10 M rows stays under 600 MiB), 1 GiB of reserve.
+    /// Returns a 256 MiB cache, 128 MiB of memtables and a 1 GiB disk reserve. With these settings,
+    /// an idle node with 10 million rows stays under 600 MiB.
     fn default() -> Self {
         Self {
             block_cache_bytes: 256 * 1024 * 1024,
@@ -67,7 +72,7 @@ impl Default for RocksConfig {
     }
 }
 
-/// What outlives a reopening of the database: the memory that it may use.
+/// Memory pools that are reused when the database is reopened.
 pub(super) struct Resources {
     pub(super) cache: Cache,
     pub(super) memtables: WriteBufferManager,
@@ -78,28 +83,31 @@ impl Resources {
     pub(super) fn new(config: RocksConfig) -> Self {
         Self {
             cache: Cache::new_lru_cache(config.block_cache_bytes),
-            // Without stalls: a writer that waits for a flush which fails (full disk) would wait for ever. A family is
-            // flushed at 7/8 of the bound; `set_max_write_buffer_number` stops what outruns the flushes.
+            // Stalls are disabled, because a writer would wait forever for a flush that fails on a
+            // full disk. A family is flushed at 7/8 of the limit, and `set_max_write_buffer_number`
+            // stops writers that outpace the flushes.
             memtables: WriteBufferManager::new_write_buffer_manager(config.memtable_bytes, false),
             memtable_bytes: config.memtable_bytes,
         }
     }
 
-    /// Options of the database as a whole.
+    /// Returns the database-wide options.
     pub(super) fn database(&self) -> Options {
         let mut options = Options::default();
         options.create_if_missing(true);
         options.create_missing_column_families(true);
         options.set_write_buffer_manager(&self.memtables);
 
-        // Of the recovery modes only this one keeps rule "durable before acknowledged" when a byte flips: an
-        // incomplete record at the end of the log (a torn write, never acknowledged) is dropped, damage anywhere else
-        // refuses the open. The default, point-in-time, stops at the first bad record and silently drops every
-        // acknowledged write behind it. `wal_tail` covers the one hole that is left: a flipped length near the end.
+        // This is the only recovery mode that tolerates torn writes without losing acknowledged
+        // writes to a flipped byte. It discards an incomplete record at the end of the WAL, which
+        // was never acknowledged, and fails the open on any other corruption. The default,
+        // point-in-time, silently drops everything after the first bad record. `wal_tail` covers
+        // the remaining gap: a corrupt length near the end.
         options.set_wal_recovery_mode(DBRecoveryMode::TolerateCorruptedTailRecords);
-        // Recycled logs end in records of their former life, which that mode cannot tell from damage.
+        // Recycled logs end in stale records, which this recovery mode cannot distinguish from
+        // corruption.
         options.set_recycle_log_file_num(0);
-        // A closed log that is missing or too short refuses the open, instead of leaving a hole.
+        // Fail the open if a closed WAL file is missing or too short, instead of leaving a gap.
         options.set_track_and_verify_wals_in_manifest(true);
         options.set_max_total_wal_size(limits::STORE_WAL_BYTES_MAX);
         options.set_paranoid_checks(true);
@@ -108,22 +116,25 @@ impl Resources {
         options.set_max_file_opening_threads(2);
         options.set_max_background_jobs(limits::STORE_BACKGROUND_JOBS_MAX);
         options.set_max_subcompactions(1);
-        // Written-back little by little, so that the fsync of a commit does not queue behind 64 MiB of compaction.
+        // Write back incrementally, so that a commit's fsync does not queue behind 64 MiB of
+        // compaction output.
         options.set_bytes_per_sync(1024 * 1024);
         options.set_max_manifest_file_size(64 * 1024 * 1024);
 
-        // RocksDB's own diagnostics: bounded, and no periodic threads; `engine_stats` is read when somebody asks.
+        // Bound RocksDB's info log and disable its periodic statistics threads. `engine_stats`
+        // reads statistics on demand.
         options.set_max_log_file_size(limits::STORE_LOG_FILE_BYTES_MAX);
         options.set_keep_log_file_num(limits::STORE_LOG_FILES_MAX);
         options.set_stats_dump_period_sec(0);
         options.set_stats_persist_period_sec(0);
-        // Reading every file's statistics would make opening cost as much as there are files.
+        // Reading every file's statistics would make the open time proportional to the file count.
         options.set_skip_stats_update_on_db_open(true);
         options
     }
 
-    /// All families of this version, and those of `existing` that it does not know: a folder of a newer version must open
-    /// far enough for its identity to be read and refused with a clear message.
+    /// Returns descriptors for all known families and for any unknown families in `existing`. A
+    /// directory written by a newer version must open so that the identity check can reject it with
+    /// a clear message.
     pub(super) fn families(&self, existing: &[String]) -> Vec<ColumnFamilyDescriptor> {
         let known: BTreeSet<&str> = Family::ALL.iter().map(|family| family.name()).collect();
         let unknown = existing
@@ -133,21 +144,22 @@ impl Resources {
             .iter()
             .map(|family| ColumnFamilyDescriptor::new(family.name(), self.family(*family)))
             .chain(unknown.map(|name| ColumnFamilyDescriptor::new(name, self.plain())))
-            // RocksDB insists on it; nothing is kept there.
+            // Required by RocksDB, but unused.
             .chain([ColumnFamilyDescriptor::new("default", self.plain())])
             .collect()
     }
 
     fn family(&self, family: Family) -> Options {
         let point_reads = match family {
-            // Read by key before nearly every write, and most new keys are absent: a filter saves the disk read.
+            // These are read by key before nearly every write, and most new keys are absent, so a
+            // Bloom filter saves a disk read.
             Family::Meta
             | Family::LogSeqs
             | Family::Rows
             | Family::Names
             | Family::Idempotency
             | Family::Chunks => true,
-            // Scanned by range; what is read by key is there.
+            // These are mostly scanned, and point reads target keys that exist.
             Family::Log | Family::Losers | Family::Raft | Family::Staging | Family::References => false,
         };
         let mut options = with_few_tombstones(&mut self.plain());
@@ -155,15 +167,16 @@ impl Resources {
             options = with_insert_hints(&mut options, bytes);
         }
         if family == Family::Rows {
-            // The row before is looked for with each write. A filter of what is not flushed yet answers for most new keys in
-            // one look, where the search costs as much as an insertion.
+            // Every write reads the previous row. A memtable Bloom filter rules out most new keys
+            // with one probe, whereas a search costs as much as an insert.
             options.set_memtable_whole_key_filtering(true);
             options.set_memtable_prefix_bloom_ratio(0.02);
         }
         options.set_block_based_table_factory(&self.table(point_reads));
         options.set_compression_type(DBCompressionType::Lz4);
         if matches!(family, Family::Rows | Family::Names | Family::Losers) {
-            // Nine tenths of what stays are in the last level, where it is written once and rarely read whole.
+            // About 90% of long-lived data is in the last level, where it is written once and
+            // rarely read in full.
             options.set_bottommost_compression_type(DBCompressionType::Zstd);
         }
         options
@@ -171,7 +184,8 @@ impl Resources {
 
     fn plain(&self) -> Options {
         let mut options = Options::default();
-        // Half: rows and log fill alike, and one family alone must not always hit the bound of all.
+        // Use half the budget: rows and log grow at similar rates, and a single family should not
+        // keep hitting the global limit.
         options.set_write_buffer_size((self.memtable_bytes / 2).clamp(1024 * 1024, 128 * 1024 * 1024));
         options.set_max_write_buffer_number(4);
         options.set_target_file_size_base(64 * 1024 * 1024);
@@ -183,20 +197,22 @@ impl Resources {
     fn table(&self, point_reads: bool) -> BlockBasedOptions {
         let mut table = BlockBasedOptions::default();
         table.set_block_cache(&self.cache);
-        // Indexes and filters count against the cache: memory stays bounded however many rows there are.
+        // Charge indexes and filters to the cache, so that memory stays bounded regardless of the
+        // row count.
         table.set_cache_index_and_filter_blocks(true);
         table.set_pin_l0_filter_and_index_blocks_in_cache(true);
-        // In parts of 4 KiB: the filter of a whole table has hundreds of KiB, and where the cache holds only some of them, nearly every
-        // point read would read and check one from disk.
+        // Partition indexes and filters into 4 KiB blocks. A whole-table filter takes hundreds of
+        // KiB, so if only some fit in the cache, nearly every point read would load and verify one.
         table.set_index_type(BlockBasedIndexType::TwoLevelIndexSearch);
         table.set_partition_filters(true);
         table.set_metadata_block_size(4 * 1024);
         table.set_pin_top_level_index_and_filter(true);
-        // 8 KiB: half the index of the default 4 KiB, and still a cheap point read.
+        // 8 KiB blocks halve the index size compared with the 4 KiB default, and keep point reads
+        // cheap.
         table.set_block_size(8 * 1024);
         table.set_format_version(6);
         if point_reads {
-            table.set_bloom_filter(10.0, false); // 10 bits per key: 1 % false positives
+            table.set_bloom_filter(10.0, false); // 10 bits per key: 1% false positives
             table.set_optimize_filters_for_memory(true);
         }
         table

@@ -1,4 +1,4 @@
-//! The store over real files: the conformance suite, crashes, damaged files.
+//! Tests for the RocksDB store: the conformance suite, crashes and corrupt files.
 
 use std::fs;
 use std::ops::ControlFlow;
@@ -131,7 +131,8 @@ fn a_torn_last_write_is_dropped_and_reported_and_the_rest_is_there() {
     put(&store, "a", b"1");
     put(&store, "b", b"2");
     let before = fs::metadata(newest(folder.path(), "log")).unwrap().len();
-    // Spans several blocks of the log: cuts fall into headers, payloads and between fragments.
+    // The record spans several log blocks, so truncation can hit headers, payloads and fragment
+    // boundaries.
     put(&store, "torn", &vec![7; 100_000]);
     let after = fs::metadata(newest(folder.path(), "log")).unwrap().len();
     let in_header = [before + 1, before + 6, before + 7];

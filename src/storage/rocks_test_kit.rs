@@ -1,4 +1,5 @@
-//! What the tests of the RocksDB store share: opening, writing, doing harm to files, and a disk that is soon full.
+//! Fixtures for RocksDB store tests: opening, writing, corrupting files and mounting a small
+//! volume.
 
 use std::collections::BTreeMap;
 use std::ffi::OsString;
@@ -53,10 +54,12 @@ pub(crate) fn keys(store: &RocksStore) -> Vec<String> {
     keys
 }
 
-/// What a kill would leave: the files as they are now, in a folder of their own.
+/// Copies the database files to a temporary directory, in the state that killing the process would
+/// leave them.
 ///
-/// Of one moment: a flush that ends while the files are copied would leave a manifest that names tables which the copy does
-/// not have. Whoever calls this writes nothing meanwhile, so that what runs in the background comes to its end.
+/// Retries until no file changes during the copy, because a concurrent flush could leave a manifest
+/// that refers to tables missing from the copy. The caller must not write in the meantime, so that
+/// background work can finish.
 pub(crate) fn killed_copy(folder: &Path) -> TempDir {
     let database = database_folder(folder);
     for _ in 0..100 {
@@ -71,8 +74,8 @@ pub(crate) fn killed_copy(folder: &Path) -> TempDir {
     panic!("the files of {} keep changing", database.display());
 }
 
-/// All files with their lengths: RocksDB appends to files, makes new ones and removes old ones, and never changes what is
-/// written.
+/// Returns the length of every file. This is enough to detect changes, because RocksDB creates,
+/// appends to and deletes files but never overwrites data.
 fn lengths(database: &Path) -> BTreeMap<OsString, Option<u64>> {
     let files = fs::read_dir(database).unwrap().map(|entry| entry.unwrap());
     files
@@ -80,7 +83,7 @@ fn lengths(database: &Path) -> BTreeMap<OsString, Option<u64>> {
         .collect()
 }
 
-/// `None` if a file went away meanwhile.
+/// Copies the database files. Returns `None` if a file is deleted during the copy.
 fn copied(database: &Path) -> Option<TempDir> {
     let copy = tempfile::tempdir().unwrap();
     let target = database_folder(copy.path());
@@ -110,7 +113,7 @@ pub(crate) fn flip(file: &Path, offset: usize) {
     fs::write(file, bytes).unwrap();
 }
 
-/// A small volume of its own, where the machine lets us mount one.
+/// A small tmpfs volume. Only available if the process is allowed to mount file systems.
 pub(crate) struct SmallVolume(TempDir);
 
 impl SmallVolume {

@@ -1,8 +1,11 @@
-//! Views of the RocksDB store: a snapshot of the engine each, and the thread that holds it.
+//! Point-in-time views of the RocksDB store. Each view is a snapshot owned by a dedicated thread.
 //!
-//! A snapshot borrows the database, so that nobody can hold both without unsafe code, but a thread that has both on its
-//! stack; reads are handed to it. A snapshot keeps what compactions would drop: a view ends when nobody
-//! has read for [`limits::STORE_VIEW_MS_MAX`], or when the database is reopened or closed, which it would stand in the way of.
+//! A snapshot borrows the database, so a struct cannot own both without unsafe code. Instead, a
+//! thread keeps both on its stack and receives reads over a channel.
+//!
+//! A snapshot pins data that compaction would drop, so a view expires after being idle for
+//! [`limits::STORE_VIEW_MS_MAX`]. Views are also closed when the database is reopened or closed,
+//! which they would otherwise block.
 
 use std::path::{Path, PathBuf};
 use std::sync::mpsc::{self, Receiver, Sender};
@@ -20,26 +23,28 @@ use crate::ports::store::{Family, Page, PageBuilder, StoreError, StoreView};
 
 type Read = Box<dyn FnOnce(&Reader<'_>) + Send>;
 
-/// What a view's thread is told. It is never told much: whoever reads waits for the answer.
+/// A message to a view's thread. The unbounded channel stays short because each reader waits for
+/// its response.
 enum Request {
     Read(Read),
     End,
 }
 
-/// A view that is open as long as its thread has the other end of `alive`.
+/// A handle to a view, which is open as long as its thread holds the strong reference behind
+/// `alive`.
 struct OpenView {
     alive: Weak<()>,
     requests: Sender<Request>,
 }
 
-/// The views of one store.
+/// The open views of a store.
 #[derive(Default)]
 pub(super) struct Views {
     open: Mutex<Vec<OpenView>>,
 }
 
 impl Views {
-    /// A view of the database as it is now.
+    /// Opens a view of the database's current contents.
     pub(super) fn open(&self, folder: &Path, db: Arc<DB>) -> Result<Box<dyn StoreView>, StoreError> {
         self.open_for(folder, db, Duration::from_millis(limits::STORE_VIEW_MS_MAX))
     }
@@ -65,10 +70,10 @@ impl Views {
         drop(open);
         let path = folder.to_owned();
         let serve = move || {
-            // Clients read from the store itself.
+            // Client reads do not use views, so this thread can run at low priority.
             give_way();
             hold(&db, path, &ready, &received, timeout);
-            // In this order: who sees that the view has ended finds the database free.
+            // Order matters: the database must be released before the view appears closed.
             drop(db);
             drop(alive);
         };
@@ -81,17 +86,18 @@ impl Views {
         Ok(Box::new(RocksView { requests }))
     }
 
-    /// Ends all views, each after the read that it is at.
+    /// Signals all views to close after their current read.
     pub(super) fn end_all(&self) {
         let open = self.open.lock().unwrap_or_else(PoisonError::into_inner);
         for view in open.iter() {
-            // One that has ended does not hear it.
+            // Sending fails if the view is already closed.
             let _ = view.requests.send(Request::End);
         }
     }
 }
 
-/// Takes a snapshot, and reads from it what is asked until it is told to end, or nobody has asked for so long.
+/// Takes a snapshot and serves reads from it until the view is closed or has been idle for
+/// `timeout`.
 fn hold(db: &DB, folder: PathBuf, ready: &Sender<()>, requests: &Receiver<Request>, timeout: Duration) {
     let snapshot = db.snapshot();
     let reader = Reader { db, snapshot, folder };
@@ -103,7 +109,7 @@ fn hold(db: &DB, folder: PathBuf, ready: &Sender<()>, requests: &Receiver<Reques
     }
 }
 
-/// What a view's thread reads with.
+/// Executes reads on a view's thread.
 struct Reader<'a> {
     db: &'a DB,
     snapshot: Snapshot<'a>,
@@ -138,7 +144,7 @@ impl Reader<'_> {
             }
             iterator.next();
         }
-        // An iterator ends at the first error as it does at the end of the range.
+        // An iterator also stops on an error, so check its status.
         iterator
             .status()
             .map_err(|error| rocks_errors::of_read(&self.folder, &error))?;
@@ -146,7 +152,8 @@ impl Reader<'_> {
     }
 }
 
-/// Blocks that are read once for a view would push those out of the cache that clients read again.
+/// Returns read options that do not populate the block cache, so that one-off reads do not evict
+/// blocks that clients need.
 fn passing_by() -> ReadOptions {
     let mut options = ReadOptions::default();
     options.fill_cache(false);
@@ -166,7 +173,7 @@ impl RocksView {
         let read = Box::new(move |reader: &Reader<'_>| drop(answer.send(read(reader))));
         let asked = self.requests.send(Request::Read(read));
         asked.map_err(|_| StoreError::ViewEnded)?;
-        // A request that is not answered any more goes away with the thread.
+        // If the thread exits first, it drops the request and `recv` fails.
         answered.recv().unwrap_or(Err(StoreError::ViewEnded))
     }
 }
@@ -184,7 +191,7 @@ impl StoreView for RocksView {
 
 impl Drop for RocksView {
     fn drop(&mut self) {
-        // The thread may have ended on its own.
+        // The thread may already have exited.
         let _ = self.requests.send(Request::End);
     }
 }

@@ -1,4 +1,4 @@
-//! How views of real files end: by age, when the database is reopened, when it is closed; and how many there may be.
+//! Tests for RocksDB store views: expiry on timeout, reopen and close, and the limit on open views.
 
 use std::time::Instant;
 
@@ -23,7 +23,7 @@ fn a_view_ends_when_its_time_is_over() {
     };
     let (brief, lasting) = (view(Duration::from_millis(50)).unwrap(), view(LONG).unwrap());
     let started = Instant::now();
-    // Each read keeps it for as long again, and its thread may get no turn in time.
+    // Each read resets the timeout, and the view's thread may be scheduled late, so retry.
     let ended = loop {
         std::thread::sleep(Duration::from_millis(100));
         match keys_in(brief.as_ref()) {
@@ -79,7 +79,7 @@ fn there_are_not_more_views_than_may_be_and_one_that_was_dropped_makes_room() {
     assert_eq!(refused, Some(StoreError::TooManyViews { open }));
     views.pop();
     let started = Instant::now();
-    // Its thread needs a moment to end.
+    // The view's thread exits asynchronously.
     while store.view().is_err() {
         assert!(started.elapsed() < LONG, "the dropped view is still open");
         std::thread::yield_now();

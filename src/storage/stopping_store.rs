@@ -1,4 +1,5 @@
-//! For tests: a store that makes so many writes and no more, as if the process or the machine had died before the next one.
+//! A test store that accepts a fixed number of writes and fails the rest, simulating a crash at
+//! that point.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};

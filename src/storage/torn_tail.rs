@@ -1,5 +1,7 @@
-//! The mark of a torn log end: a file beside the database that stays until somebody has drawn the consequence. The
-//! database itself forgets it at the first open, be that by a node that crashes again at once or by a verification.
+//! A marker file that records a torn WAL tail until the node has handled it.
+//!
+//! RocksDB discards the tail on the first open. Without the marker, a verification run or a node
+//! that immediately crashes again would erase the evidence.
 
 use std::fs::{self, File};
 use std::io::{ErrorKind, Write as _};
@@ -23,7 +25,7 @@ fn failed(folder: &Path, error: &std::io::Error) -> StoreError {
     }
 }
 
-/// Writes the mark, durably.
+/// Writes the marker durably.
 pub(super) fn mark(folder: &Path, tail: &TruncatedTail) -> Result<(), StoreError> {
     let write = || -> std::io::Result<()> {
         let mut file = File::create(path(folder))?;
@@ -34,14 +36,14 @@ pub(super) fn mark(folder: &Path, tail: &TruncatedTail) -> Result<(), StoreError
     write().map_err(|error| failed(folder, &error))
 }
 
-/// What an earlier open has marked.
+/// Returns the torn tail recorded by an earlier open, if any.
 pub(crate) fn marked(folder: &Path) -> Result<Option<TruncatedTail>, StoreError> {
     let text = match fs::read_to_string(path(folder)) {
         Ok(text) => text,
         Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
         Err(error) => return Err(failed(folder, &error)),
     };
-    // A mark that was itself torn still says what matters: that there was a torn end.
+    // Even a partially written marker proves that there was a torn tail.
     let (bytes, file) = text.split_once('\n').unwrap_or(("0", ""));
     Ok(Some(TruncatedTail {
         file: PathBuf::from(file.trim_end()),
@@ -49,7 +51,7 @@ pub(crate) fn marked(folder: &Path) -> Result<Option<TruncatedTail>, StoreError>
     }))
 }
 
-/// Takes the mark away, durably.
+/// Removes the marker durably.
 pub(super) fn forget(folder: &Path) -> Result<(), StoreError> {
     match fs::remove_file(path(folder)) {
         Ok(()) => File::open(folder)

@@ -1,4 +1,4 @@
-//! `atoll verify`: holds the chunks of a stopped node against what refers to them.
+//! Checks a stopped node's chunks against their references, for `atoll verify`.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -14,10 +14,10 @@ use crate::wire::keys::chunks as keys;
 use crate::wire::keys::references::Referrer;
 use crate::wire::manifest;
 
-/// The others mostly have the same cause.
+/// Maximum number of examples per finding. Further occurrences usually have the same cause.
 const EXAMPLES_MAX: usize = 10;
 
-/// How many chunks something is to be said of, and what, of the first of them.
+/// The number of chunks affected by a finding, with details for the first few.
 #[derive(Debug, Default, PartialEq, Eq, Serialize)]
 pub struct ChunkExamples {
     pub count: u64,
@@ -33,26 +33,27 @@ impl ChunkExamples {
     }
 }
 
-/// The chunks of a stopped node.
+/// The result of verifying a stopped node's chunks.
 #[derive(Debug, Default)]
 pub struct VerifiedChunks {
-    /// As many are here.
+    /// Number of chunks stored on the node.
     pub stored: u64,
-    /// They are here, and are not what was written.
+    /// Stored chunks whose contents are corrupt.
     pub damaged: ChunkExamples,
-    /// Rows need them, and they are not here. Rows come before bytes, and nothing notes whether these have ever come: so nobody can tell a chunk that
-    /// is still to be got from one that was lost.
+    /// Chunks that rows need but that are not stored. Rows replicate ahead of their data and
+    /// arrivals are not recorded, so a pending chunk is indistinguishable from a lost one.
     pub missing: ChunkExamples,
-    /// So many are here that no row needs, for however short a time.
+    /// Number of stored chunks that no row needs, including recently unreferenced chunks.
     pub without_owner: u64,
-    /// Those of them that should be gone: nobody has put or needed them for long.
+    /// Unreferenced chunks that are overdue for garbage collection.
     pub unused: ChunkExamples,
 }
 
-/// Reads all chunks of a data folder and all references to chunks. Tells `find` what else is wrong.
+/// Verifies all chunks and chunk references in a data directory. Passes problems that the result
+/// does not cover to `find`.
 ///
 /// # Errors
-/// When the folder cannot be read, or the index of its chunks cannot be completed after a crash.
+/// Fails if the directory cannot be read or the chunk index cannot be recovered after a crash.
 pub fn verify_chunks(
     data: &Path,
     store: &Arc<dyn Store>,
@@ -65,7 +66,8 @@ pub fn verify_chunks(
         chunks.stored += 1;
         let known = Known::read(store.as_ref(), &id)?;
         chunks.without_owner += u64::from(!known.has_owner);
-        // `<=`: as in `Known`. What a manifest names is due when that is.
+        // `<=`: the same boundary as in `Known`. Chunks listed in a manifest become collectable
+        // with the manifest.
         if put_at.plus(unused_for) <= now && !known.is_used && known.is_unused_for(unused_for, now) {
             chunks.unused.add(id.to_string());
         }
@@ -73,7 +75,7 @@ pub fn verify_chunks(
             chunks.damaged.add(damaged.to_string());
             None
         });
-        // One that nobody needs may be what is left of a write that has failed.
+        // Skip unused manifests, which may be left over from a failed write.
         let named = bytes.filter(|_| known.is_used);
         let named = named.and_then(|bytes| manifest::decode(&bytes));
         for chunk in named.unwrap_or_default() {

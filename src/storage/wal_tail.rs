@@ -1,14 +1,20 @@
-//! Reads the record structure of RocksDB's write-ahead log before RocksDB does, to tell what recovery keeps silent about.
+//! Inspects RocksDB's write-ahead log (WAL) before recovery, to detect data that recovery would
+//! silently drop.
 //!
-//! In the recovery mode that the store uses, RocksDB drops an incomplete last record without a word. Usually that is a
-//! torn write, which nobody was told had succeeded; it must still be reported, since a disk that lies about fsync looks the
-//! same. And where only the length of a record near the end is damaged, RocksDB takes all behind it for one incomplete
-//! record: acknowledged writes would vanish. Here intact records behind the break give that away, and the open is refused.
+//! In the store's recovery mode, RocksDB silently discards an incomplete final record. This is
+//! usually a torn write that was never acknowledged. It is still reported, because a disk that
+//! ignores fsync produces the same result.
 //!
-//! The format (RocksDB's `db/log_format.h`): blocks of 32 KiB; in them physical records of a header (masked CRC-32C of
-//! type and payload: u32, payload length: u16, type: u8, for recyclable types also the log's number: u32; little
-//! endian) and a payload; less than 7 bytes at the end of a block are a trailer. A logical record is one
-//! `full`, or `first`, `middle`s and `last`. This file never writes.
+//! If the length of a record near the end is corrupt, RocksDB treats the rest of the file as one
+//! incomplete record and loses acknowledged writes. This module detects that case from the intact
+//! records that follow, and the open fails. It never modifies the log.
+//!
+//! # Format
+//! A log consists of 32 KiB blocks of physical records, each with a header and a payload (see
+//! RocksDB's `db/log_format.h`). The little-endian header holds the masked CRC-32C of type and
+//! payload (u32), the payload length (u16), the type (u8) and, for recyclable types, the log number
+//! (u32). Fewer than 7 remaining bytes in a block are a trailer. A logical record is either one
+//! `full` record, or a `first`, any number of `middle` and a `last` record.
 
 use std::fs::File;
 use std::io::{self, Read, Seek, SeekFrom};
@@ -20,41 +26,42 @@ const BLOCK_SIZE: usize = 32 * 1024;
 const HEADER_SIZE: usize = 7;
 const RECYCLABLE_HEADER_SIZE: usize = 11;
 
-/// A last record that was dropped because it was incomplete.
+/// An incomplete final WAL record that was discarded.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct TruncatedTail {
     /// The log file.
     pub file: PathBuf,
-    /// How much of the file was dropped.
+    /// Number of bytes discarded.
     pub bytes: u64,
 }
 
-/// Where a log is damaged.
+/// The location of corruption in a WAL file.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Damage {
     pub(crate) file: PathBuf,
     pub(crate) offset: u64,
 }
 
-/// What the end of the newest log looks like.
+/// The state of the end of the newest WAL file.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum WalTail {
-    /// It ends with a whole record, or there is none.
+    /// No incomplete record was found, or no log exists.
     Whole,
-    /// It ends inside a record: recovery drops that.
+    /// The log ends in an incomplete record, which recovery discards.
     Truncated(TruncatedTail),
-    /// It looks as if it ended inside a record, but intact ones follow: recovery would drop those too.
+    /// An apparently incomplete record is followed by intact records, which recovery would also
+    /// discard.
     Damaged(Damage),
 }
 
-/// Looks at the newest log in the database folder.
+/// Inspects the newest WAL file in the database directory.
 pub(crate) fn inspect(database: &Path) -> io::Result<WalTail> {
     let Some(path) = logs(database)?.pop() else {
         return Ok(WalTail::Whole);
     };
     let mut log = Log::open(path)?;
     let Stop::Incomplete { at, dropped_bytes } = log.walk(0, Checksums::Skip)? else {
-        // What is not tolerated, RocksDB reports by itself.
+        // RocksDB itself reports any corruption that it does not tolerate.
         return Ok(WalTail::Whole);
     };
     Ok(if log.has_intact_records_after(at)? {
@@ -70,9 +77,9 @@ pub(crate) fn inspect(database: &Path) -> io::Result<WalTail> {
     })
 }
 
-/// The first place in the logs, oldest first, where a checksum or the structure is wrong, if there is one.
+/// Returns the first checksum or structure error in the WAL files, searching oldest first.
 pub(crate) fn find_damage(database: &Path) -> Option<Damage> {
-    // An explanation of an error that is reported anyway: a log that cannot be read is no reason to fail twice.
+    // This only adds detail to an existing error, so I/O failures are ignored.
     let paths = logs(database).ok()?;
     paths.into_iter().find_map(|path| {
         let mut log = Log::open(path).ok()?;
@@ -86,7 +93,7 @@ pub(crate) fn find_damage(database: &Path) -> Option<Damage> {
     })
 }
 
-/// The logs in the order of their numbers.
+/// Returns the WAL files sorted by number.
 fn logs(database: &Path) -> io::Result<Vec<PathBuf>> {
     let entries = match std::fs::read_dir(database) {
         Ok(entries) => entries,
@@ -118,11 +125,12 @@ enum Checksums {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Stop {
-    /// At the end, behind a whole record and possibly zeros.
+    /// The file ends after a complete record, possibly followed by zeros.
     Clean,
-    /// Inside a record that the end of the file cuts off, or at zeros with more behind them: recovery goes on silently.
+    /// The file ends inside a record, or has zeros followed by more data. Recovery silently
+    /// tolerates both.
     Incomplete { at: u64, dropped_bytes: u64 },
-    /// At a record that cannot be: recovery refuses it.
+    /// A record is invalid, which makes recovery fail.
     Damaged { at: u64 },
 }
 
@@ -132,7 +140,8 @@ enum Part {
     First,
     Middle,
     Last,
-    /// Compression, timestamp size and predecessor notes, and what newer versions mark as ignorable.
+    /// Compression, timestamp size and predecessor records, and types that newer versions mark as
+    /// ignorable.
     Note,
 }
 
@@ -161,9 +170,9 @@ impl Log {
         Ok(Self { path, file, size })
     }
 
-    /// Reads records from `from` until the end or something that is not one.
+    /// Parses records starting at `from`, up to the end of the file or the first invalid record.
     fn walk(&mut self, from: u64, checksums: Checksums) -> io::Result<Stop> {
-        // Where the logical record begins whose end has not come yet.
+        // Start offset of the logical record in progress.
         let mut unfinished: Option<u64> = None;
         let mut offset = from;
         while offset < self.size {
@@ -192,7 +201,8 @@ impl Log {
                 }
             }
             offset = block_end;
-            // Less than a header is left: a trailer in a full block, a torn header in the last one.
+            // The remainder is shorter than a header: a trailer in a full block, or a torn header
+            // in the last block.
             if !block_is_full && rest.iter().any(|byte| *byte != 0) {
                 return Ok(self.cut_off(block_end - rest.len() as u64, unfinished));
             }
@@ -203,13 +213,15 @@ impl Log {
         })
     }
 
-    /// The end of the file came at `at`, inside a physical record, or inside a logical one that began before.
+    /// Returns the result for a log that breaks off at `at`, inside a physical record or an
+    /// unfinished logical record.
     fn cut_off(&self, at: u64, unfinished: Option<u64>) -> Stop {
         let dropped_bytes = self.size - unfinished.unwrap_or(at);
         Stop::Incomplete { at, dropped_bytes }
     }
 
-    /// Zeros to the end of the file are preallocated space; with anything behind them, they are a hole.
+    /// Classifies zeros at `at`: preallocated space if they extend to the end of the file, and a
+    /// hole otherwise.
     fn stop_at_zeros(&mut self, at: u64, unfinished: Option<u64>) -> io::Result<Stop> {
         if !self.is_zero_from(at)? {
             return Ok(self.cut_off(at, unfinished));
@@ -223,8 +235,9 @@ impl Log {
         })
     }
 
-    /// Whether records that begin behind `at` run intact to the very end of the file. A torn write may by chance hold
-    /// bytes that look like a record, but not one that ends exactly where the file does.
+    /// Returns whether a run of intact records starts after `at` and reaches the end of the file. A
+    /// torn write may contain bytes that resemble a record, but they are unlikely to end exactly
+    /// where the file does.
     fn has_intact_records_after(&mut self, at: u64) -> io::Result<bool> {
         let mut offset = at + 1;
         while offset < self.size {
@@ -243,7 +256,7 @@ impl Log {
         Ok(false)
     }
 
-    /// The bytes from `offset` to the end of its block or of the file.
+    /// Reads from `offset` to the end of its block or of the file.
     fn block_from(&mut self, offset: u64) -> io::Result<Vec<u8>> {
         let within =
             usize::try_from(offset % BLOCK_SIZE as u64).expect("an offset within a block fits in usize");
@@ -273,7 +286,7 @@ impl Log {
     }
 }
 
-/// The physical record at the start of `bytes`, which end where its block does.
+/// Parses the physical record at the start of `bytes`. The slice must end where the block does.
 fn parse(bytes: &[u8], checksums: Checksums) -> Parsed {
     let [c0, c1, c2, c3, l0, l1, kind, ..] = *bytes else {
         return Parsed::TooLong;

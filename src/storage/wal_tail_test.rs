@@ -1,4 +1,5 @@
-//! Logs written here byte by byte as RocksDB would; that the format is RocksDB's is shown in `rocks_test.rs`.
+//! Tests on hand-built write-ahead logs. `rocks_test.rs` verifies that the format matches
+//! RocksDB's.
 
 use super::*;
 
@@ -18,7 +19,7 @@ fn full(payload: &[u8]) -> Vec<u8> {
     physical(1, payload)
 }
 
-/// A folder with an old log and a newest one of these bytes.
+/// Creates a directory with an older log and a newest log that contains `bytes`.
 fn folder_with(bytes: &[u8]) -> tempfile::TempDir {
     let folder = tempfile::tempdir().unwrap();
     std::fs::write(folder.path().join("000009.log"), b"older logs are ignored").unwrap();
@@ -41,7 +42,7 @@ fn dropped_bytes(bytes: &[u8]) -> u64 {
     }
 }
 
-/// Where the damage is.
+/// Returns the offset of the corrupt record.
 fn damage_of(bytes: &[u8]) -> u64 {
     match tail_of(bytes) {
         WalTail::Damaged(damage) => damage.offset,
@@ -66,7 +67,7 @@ fn whole_records_of_all_types_are_whole() {
         bytes.extend(physical(kind, part.as_bytes()));
     }
     assert_eq!(tail_of(&bytes), WalTail::Whole);
-    bytes.extend([0; 3]); // of what was allocated beforehand
+    bytes.extend([0; 3]); // preallocated space
     assert_eq!(tail_of(&bytes), WalTail::Whole);
     assert_eq!(tail_of(b""), WalTail::Whole);
 }
@@ -87,7 +88,7 @@ fn a_trailer_at_the_end_of_a_block_is_skipped() {
 fn a_damaged_length_with_intact_records_behind_it_is_damage_and_not_a_torn_write() {
     let mut bytes = [full(b"one"), full(b"two"), full(b"three")].concat();
     let second = full(b"one").len();
-    bytes[second + 5] = 0x70; // the high byte of the length: the record now seems to reach past the end
+    bytes[second + 5] = 0x70; // high byte of the length, which now points past the end
     assert_eq!(damage_of(&bytes), second as u64);
 }
 

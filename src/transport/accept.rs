@@ -1,8 +1,10 @@
-//! The accepting side: takes incoming handshakes side by side, within a bound, and hands over those that succeed.
+//! Accepts peer connections. Runs a bounded number of handshakes concurrently and queues the
+//! established connections.
 //!
-//! In TLS 1.3 the dialling side is done before the accepting side has seen its certificate. So that a dial which
-//! succeeds means a link that stands, the accepting side confirms: it opens one stream in one direction and finishes
-//! it, empty, once the peer's certificate was verified and the connection has its place in the queue.
+//! In TLS 1.3, the client finishes its handshake before the server has verified the client
+//! certificate. To make a successful dial imply an established link, the server confirms
+//! explicitly. Once it has verified the certificate and reserved a queue slot, it opens and
+//! finishes an empty unidirectional stream.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -21,25 +23,25 @@ use super::reasons::link_error;
 use super::refusals::Refusals;
 use super::trust::Trust;
 
-/// What the handshakes of one endpoint share.
+/// State shared by all incoming handshakes on an endpoint.
 #[derive(Clone)]
 pub(super) struct Acceptor {
     /// The cluster that a peer's certificate must name.
     pub(super) cluster: ClusterName,
-    /// How long a handshake may take.
+    /// Handshake timeout.
     pub(super) timeout: Duration,
-    /// Whose certificates are taken.
+    /// Determines which peer certificates are trusted.
     pub(super) trust: Arc<Trust>,
-    /// Where accepted connections go.
+    /// Queue of accepted connections.
     pub(super) accepted: mpsc::Sender<Arc<QuicConnection>>,
-    /// Where failed ones are noted.
+    /// Records failed handshakes.
     pub(super) refusals: Arc<Refusals>,
-    /// How many there may be at a time.
+    /// Limits the number of concurrent handshakes.
     pub(super) places: Arc<Places>,
 }
 
 impl Acceptor {
-    /// Accepts until `stopped`.
+    /// Accepts connections until `stopped` is canceled.
     pub(super) async fn run(self, endpoint: Endpoint, stopped: CancellationToken) {
         loop {
             let incoming = tokio::select! {
@@ -51,11 +53,11 @@ impl Acceptor {
         }
     }
 
-    /// Starts a handshake of its own task, so that a slow one holds up nobody.
+    /// Runs the handshake in a separate task, so that a slow peer does not block other peers.
     fn admit(&self, incoming: Incoming) {
-        // Under pressure, addresses that may be forged get no place before they have proved themselves.
+        // Under load, validate the address before granting a permit, because it may be spoofed.
         if self.places.are_crowded() && !incoming.remote_address_validated() && incoming.may_retry() {
-            // It fails only where a retry is not possible, which was just ruled out.
+            // This cannot fail, because `may_retry` was checked above.
             let _ = incoming.retry();
             return;
         }
@@ -86,7 +88,7 @@ impl Acceptor {
 
     fn refuse(&self, address: SocketAddr, error: &LinkError) {
         match error {
-            // The prefix of the error says nothing that the log line does not.
+            // Omit the error's prefix, which would repeat the log message.
             LinkError::Handshake(reason) => self.refusals.record(address, reason),
             other => self.refusals.record(address, &other.to_string()),
         }
@@ -115,7 +117,8 @@ impl Acceptor {
     }
 }
 
-/// Refuses a peer of another cluster. Its certificate is of our authority, so somebody uses one for two clusters.
+/// Rejects a peer from another cluster. Such a peer passes TLS verification if two clusters share a
+/// CA.
 pub(super) fn confirm_cluster(connection: &QuicConnection, cluster: ClusterName) -> Result<(), LinkError> {
     use crate::ports::link::Connection;
     let found = connection.peer().cluster;

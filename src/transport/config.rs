@@ -1,4 +1,5 @@
-//! How an endpoint is set up: what callers choose, and the QUIC parameters that follow from the limits.
+//! QUIC endpoint configuration: caller settings and the transport parameters derived from the
+//! limits.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -12,44 +13,46 @@ use crate::model::limits;
 use super::BindError;
 use super::certificates::CertificateFiles;
 
-/// A silent peer is noticed and the path kept open through NAT and firewalls; three idle regions cost nothing at this
-/// rate, and five are lost before the link counts as down.
+/// Keep-alives detect unresponsive peers and keep NAT and firewall state open. At this rate their
+/// cost is negligible, and five must be lost before the link times out.
 const KEEP_ALIVE_INTERVAL_DEFAULT: Duration = Duration::from_secs(1);
 
-/// How long nothing is heard until the connection is lost.
+/// Time without incoming packets after which a connection is considered lost.
 const IDLE_TIMEOUT_DEFAULT: Duration = Duration::from_secs(5);
 
-/// Two round trips and two lost packets at 300 ms between regions, with room.
+/// Allows two round trips and two lost packets at 300 ms between regions, with some margin.
 const DIAL_TIMEOUT_DEFAULT: Duration = Duration::from_secs(5);
 
-/// Kubernetes and tools that renew certificates write files and tell nobody. Reading three small ones costs next to nothing.
+/// Kubernetes and renewal tools replace certificate files without notice. Polling three small files
+/// is cheap.
 pub(super) const CERTIFICATES_READ_INTERVAL_DEFAULT: Duration = Duration::from_secs(10);
 
-/// Bytes that one endpoint holds for connections that it has not yet begun to accept; they are begun at once, so this
-/// only bounds a flood.
+/// Buffer limit per incoming connection whose handshake has not started. Handshakes start
+/// immediately, so this only matters during a flood.
 const INCOMING_BUFFER_BYTES: u64 = 64 * 1024;
 
-/// What an endpoint needs to know.
+/// Settings for a QUIC endpoint.
 #[derive(Debug, Clone)]
 pub struct QuicConfig {
-    /// Where to listen; port 0 lets the system choose.
+    /// Address to bind. With port 0, the OS picks a port.
     pub listen: SocketAddr,
-    /// The node's certificate and key, and the authorities that it trusts.
+    /// The node's certificate, key and trusted CAs.
     pub certificates: CertificateFiles,
-    /// How often these files are read again. Default 10 s.
+    /// Interval between certificate reloads. Defaults to 10 s.
     pub certificates_read_interval: Duration,
-    /// How often an idle connection sends something. Default 1 s; must be under half of `idle_timeout`.
+    /// Interval between keep-alives on an idle connection. Defaults to 1 s and must be less than
+    /// half of `idle_timeout`.
     pub keep_alive_interval: Duration,
-    /// After how much silence a connection is lost. Default 5 s.
+    /// Time without incoming packets after which a connection is considered lost. Defaults to 5 s.
     pub idle_timeout: Duration,
-    /// How long a dial, or an incoming handshake, may take. Default 5 s.
+    /// Timeout for a dial or an incoming handshake. Defaults to 5 s.
     pub dial_timeout: Duration,
-    /// The clock that certificates are checked by. Default: the system's.
+    /// Clock for certificate validity checks. Defaults to the system clock.
     pub time: Arc<dyn TimeProvider>,
 }
 
 impl QuicConfig {
-    /// The defaults, with the two things that have none.
+    /// Creates a configuration with default timeouts and the system clock.
     #[must_use]
     pub fn new(listen: SocketAddr, certificates: CertificateFiles) -> Self {
         Self {
@@ -63,24 +66,25 @@ impl QuicConfig {
         }
     }
 
-    /// The time by the configured clock.
+    /// Returns the current time from the configured clock.
     pub(super) fn now(&self) -> SystemTime {
         let since_epoch = self.time.current_time().map_or(0, |time| time.as_secs());
         UNIX_EPOCH + Duration::from_secs(since_epoch)
     }
 
-    /// The QUIC parameters of the dialling and of the accepting side.
+    /// Builds the transport parameters for outgoing and incoming connections.
     pub(super) fn transports(&self) -> Result<Transports, BindError> {
         let timeouts_error = || BindError::Timeouts {
             keep_alive_interval: self.keep_alive_interval,
             idle_timeout: self.idle_timeout,
         };
-        // With half or more, a single lost packet could end a healthy connection.
+        // At half the idle timeout or more, a single lost packet could close a healthy connection.
         if self.keep_alive_interval.is_zero() || self.keep_alive_interval >= self.idle_timeout / 2 {
             return Err(timeouts_error());
         }
         let idle_timeout = IdleTimeout::try_from(self.idle_timeout).map_err(|_| timeouts_error())?;
-        // The accepting side opens one stream in one direction, to confirm (see `accept`); nothing else does.
+        // The only unidirectional stream is the accepting side's handshake confirmation (see
+        // `accept`).
         Ok(Transports {
             dialling: self.transport(idle_timeout, 1),
             accepting: self.transport(idle_timeout, 0),
@@ -94,31 +98,33 @@ impl QuicConfig {
             .max_concurrent_uni_streams(VarInt::from_u32(uni_streams))
             .stream_receive_window(window(limits::STREAM_WINDOW_BYTES))
             .receive_window(window(limits::CONNECTION_WINDOW_BYTES))
-            // What was written stays in memory until the peer's endpoint has it: as much as may be on its way.
+            // Sent data is buffered until it is acknowledged, so the window matches the in-flight
+            // limit.
             .send_window(limits::UNACKED_BYTES_MAX as u64)
             .keep_alive_interval(Some(self.keep_alive_interval))
             .max_idle_timeout(Some(idle_timeout))
             .datagram_receive_buffer_size(None)
-            // Cubic is what the library tests and what shares a path fairly with TCP. Its BBR is marked experimental
-            // and is version 1, which starves other flows in shallow buffers.
+            // CUBIC is well tested in quinn and is fair to TCP. quinn's BBR is experimental and
+            // implements version 1, which starves other flows when buffers are shallow.
             .congestion_controller_factory(Arc::new(congestion::CubicConfig::default()));
         Arc::new(transport)
     }
 }
 
-/// The QUIC parameters of both roles.
+/// Transport parameters for outgoing and incoming connections.
 pub(super) struct Transports {
     pub(super) dialling: Arc<TransportConfig>,
     pub(super) accepting: Arc<TransportConfig>,
 }
 
-/// Applies the limits on handshakes that wait to be begun.
+/// Limits the incoming connections that are waiting for their handshake to start.
 pub(super) fn bound_incoming(server: &mut quinn::ServerConfig) {
     server
         .max_incoming(limits::HANDSHAKES_MAX)
         .incoming_buffer_size(INCOMING_BUFFER_BYTES)
         .incoming_buffer_size_total(INCOMING_BUFFER_BYTES * limits::HANDSHAKES_MAX as u64)
-        // Nodes have fixed addresses; a connection that moves would make the address in logs and status a lie.
+        // Nodes have fixed addresses. Migration would make the address in logs and status output
+        // stale.
         .migration(false);
 }
 

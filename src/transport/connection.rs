@@ -14,7 +14,8 @@ use super::reasons::{cut, link_error};
 use super::stream::{QuicReceiver, QuicSender};
 use super::trust::Trust;
 
-/// A connection and why this side closed it, shared with its streams: a stream that receives garbage closes it.
+/// A connection and its local close reason. Shared with its streams so that they can close it on a
+/// protocol violation.
 pub(super) struct Link {
     connection: quinn::Connection,
     /// Set once, by the first call of `close`.
@@ -22,22 +23,21 @@ pub(super) struct Link {
 }
 
 impl Link {
-    /// Closes the connection; the peer is told code and reason. Only the first call counts.
+    /// Closes the connection and sends `code` and `reason` to the peer. Later calls have no effect.
     pub(super) fn close(&self, code: CloseCode, reason: &str) {
         let reason = cut(reason);
-        // The reason first: whoever wakes up because of the close must find it.
+        // Store the reason first, so that tasks woken by the close can read it.
         if self.close_reason.set(reason.to_owned()).is_ok() {
             self.connection
                 .close(VarInt::from_u32(code.number()), reason.as_bytes());
         }
     }
 
-    /// Whether it is gone.
     pub(super) fn is_closed(&self) -> bool {
         self.connection.close_reason().is_some()
     }
 
-    /// Why the connection is gone, as the port's error.
+    /// Converts a connection error, adding the local close reason if applicable.
     pub(super) fn error(&self, error: &ConnectionError) -> LinkError {
         link_error(error, self.close_reason.get().map(String::as_str))
     }
@@ -50,10 +50,12 @@ pub(super) struct QuicConnection {
 }
 
 impl QuicConnection {
-    /// Reads who the peer is from its certificate, which TLS has verified already.
+    /// Wraps a connection and reads the peer's identity from its certificate, which TLS has already
+    /// verified.
     ///
     /// # Errors
-    /// The sentence that the connection was closed with.
+    /// Closes the connection and fails if the certificate has no valid identity, is revoked or is
+    /// no longer trusted.
     pub(super) fn new(connection: quinn::Connection, trust: &Trust) -> Result<Self, LinkError> {
         let chain = certificates_of_peer(&connection);
         let link = Arc::new(Link {
@@ -73,7 +75,7 @@ impl QuicConnection {
         }
     }
 
-    /// The library's connection.
+    /// Returns the underlying quinn connection.
     pub(super) fn quic(&self) -> &quinn::Connection {
         &self.link.connection
     }

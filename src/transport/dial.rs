@@ -1,4 +1,4 @@
-//! The dialling side: resolves, connects, and makes sure that it is the node that was meant.
+//! Dials peers: resolves the address, connects, and verifies that the peer is the intended node.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -18,17 +18,16 @@ use super::places::Places;
 use super::reasons::link_error;
 use super::trust::Trust;
 
-/// What all dials of one endpoint share.
+/// State shared by all dials from an endpoint.
 pub(super) struct Dialer {
-    /// Where to send from.
     pub(super) endpoint: Endpoint,
-    /// With what certificate, and whose are taken.
+    /// The local certificate and the trusted CAs.
     pub(super) trust: Arc<Trust>,
     /// The cluster that a peer's certificate must name.
     pub(super) cluster: ClusterName,
-    /// How long all of it may take.
+    /// Timeout for the whole dial, including name resolution.
     pub(super) timeout: Duration,
-    /// Where places are kept for those that are dialled.
+    /// Permits for incoming handshakes. Dialing a node reserves some for its addresses.
     pub(super) places: Arc<Places>,
 }
 
@@ -46,7 +45,8 @@ impl Dialer {
             "the name has no address that this node's socket can reach",
         );
         for (index, address) in addresses.iter().enumerate() {
-            // What is left is shared by the addresses that are left, so that a dead one does not use it all.
+            // Split the remaining time among the remaining addresses, so that a dead address cannot
+            // use all of it.
             let left = deadline.saturating_duration_since(Instant::now());
             let share = left / u32::try_from(addresses.len() - index).unwrap_or(u32::MAX);
             let error = match timeout(share, self.connect(target, *address)).await {
@@ -54,7 +54,8 @@ impl Dialer {
                 Ok(Err(error)) => error,
                 Err(_) => unreachable(target, &self.silence(*address)),
             };
-            // An answer, even a bad one, says more than silence.
+            // Prefer an error from a peer that responded, since it is more informative than a
+            // timeout.
             if matches!(failure, LinkError::Unreachable { .. }) {
                 failure = error;
             }
@@ -62,7 +63,8 @@ impl Dialer {
         Err(failure)
     }
 
-    /// Names are resolved at each dial: in containers and clouds they move.
+    /// Resolves the target on every dial, because addresses change in container and cloud
+    /// environments.
     async fn resolve(&self, target: &DialTarget) -> Result<Vec<SocketAddr>, LinkError> {
         let has_ipv6 = self.endpoint.local_addr().is_ok_and(|local| local.is_ipv6());
         let found = tokio::net::lookup_host(target.address.as_str())
@@ -98,7 +100,8 @@ impl Dialer {
             other => other,
         };
         let connection = connecting.await.map_err(|error| failed(&error))?;
-        // The peer's word that it has verified this node's certificate (see `accept`). Once is enough.
+        // Wait for the peer to confirm that it verified our certificate (see `accept`). No further
+        // unidirectional streams are needed.
         connection.accept_uni().await.map_err(|error| failed(&error))?;
         connection.set_max_concurrent_uni_streams(VarInt::from_u32(0));
         let connection = QuicConnection::new(connection, &self.trust)?;
@@ -116,7 +119,8 @@ impl Dialer {
     }
 }
 
-/// TLS has checked the DNS name; the URI, which everything above goes by, must say the same.
+/// Checks that the certificate's URI matches the target. TLS verified only the DNS name, but higher
+/// layers rely on the URI.
 fn confirm_target(connection: &QuicConnection, target: &DialTarget) -> Result<(), LinkError> {
     let peer = connection.peer();
     if peer.region == target.region && peer.node == target.node {

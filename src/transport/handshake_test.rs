@@ -1,4 +1,4 @@
-//! Tests of handshakes that must fail: each with the reason, on both sides.
+//! Tests that invalid handshakes fail and that both sides report the reason.
 
 use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
@@ -13,7 +13,7 @@ use super::certificates::{CertificateError, NodeCertificates};
 use super::test_cluster::{Cluster, DAY, cluster, refusal, target_of, test_node};
 use super::{BindError, QuicNetwork};
 
-/// Asserts that a dial fails in the handshake and that both sides say why.
+/// Asserts that the handshake fails and that each side's error contains the expected fragments.
 async fn assert_refused(dialler: &Arc<QuicNetwork>, acceptor: &QuicNetwork, here: &[&str], there: &[&str]) {
     let error = dial_error(&test_node(dialler), &target_of(acceptor)).await;
     assert!(matches!(error, LinkError::Handshake(_)), "{error:?}");
@@ -45,7 +45,8 @@ async fn a_peer_of_another_authority_is_refused_even_with_the_same_cluster_name(
 
 #[tokio::test]
 async fn an_accepting_side_refuses_a_certificate_of_another_authority() {
-    // The dialling side trusts the acceptor's authority and shows a certificate of its own: only the acceptor objects.
+    // The dialer trusts the acceptor's CA but presents a certificate from another CA, so only the
+    // acceptor's verification fails.
     let (ours, theirs) = (Cluster::new("dev"), Cluster::new("dev"));
     let acceptor = ours.bind("eu-west", "eu-west-1");
     theirs.issue("us-east", "us-east-1", 365);
@@ -69,7 +70,7 @@ async fn an_accepting_side_refuses_a_certificate_of_another_authority() {
     .await;
 }
 
-/// A clock that is ahead.
+/// A clock that runs ahead by a fixed offset.
 #[derive(Debug)]
 struct Ahead(Duration);
 
@@ -81,7 +82,7 @@ impl TimeProvider for Ahead {
     }
 }
 
-/// A node whose certificate lasts and whose clock is 30 days ahead.
+/// Binds a node with a one-year certificate and a clock that is 30 days ahead.
 fn bind_ahead(cluster: &Cluster, region: &str, node: &str) -> Arc<QuicNetwork> {
     cluster.issue(region, node, 365);
     let mut config = cluster.config(node);

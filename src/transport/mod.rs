@@ -1,11 +1,14 @@
-//! The transport: QUIC with mutual TLS between the nodes of a cluster; implements [`crate::ports::link`]. And [`https`], for clients.
+//! Network transport. Implements [`crate::ports::link`] with QUIC and mutual TLS between nodes, and
+//! provides [`https`] for clients.
 //!
-//! [`certificates`] makes and reads the cluster's authority and node certificates, [`tls`] turns them into TLS
-//! configurations, [`QuicNetwork`] dials and accepts. A peer is accepted on its certificate alone: issued by an
-//! authority of this cluster, not expired, naming this cluster and (when dialled) the node that was meant. Whether the peer
-//! is wanted (its region, partition count, protocol) is decided above this layer, in the first frames.
+//! [`certificates`] creates and loads the cluster's CA and node certificates, [`tls`] builds TLS
+//! configurations from them, and [`QuicNetwork`] dials and accepts connections.
 //!
-//! Frames are opaque here. Nothing in this folder may look into one.
+//! A peer is authenticated solely by its certificate, which must be unexpired, be issued by a
+//! trusted CA, and name this cluster and, when dialing, the intended node. Higher layers check the
+//! peer's region, partition count and protocol in the first frames.
+//!
+//! Frames are opaque to this module.
 
 pub mod certificates;
 pub mod https;

@@ -1,7 +1,8 @@
-//! Places for incoming handshakes: some for whoever comes, and some that are kept for the nodes that this one dials, by the addresses that
-//! these were found at. So nobody who floods the port keeps out a node that belongs there.
+//! Permits for incoming handshakes. In addition to a shared pool, each node that this node dials
+//! has reserved permits, matched by IP address. A flood therefore cannot lock out cluster members.
 //!
-//! An address counts only when its owner has proved it; [`accept`](super::accept) sees to that before places run out.
+//! Reserved permits are only safe for validated addresses, so [`accept`](super::accept) enforces
+//! address validation before the shared pool runs out.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -18,9 +19,9 @@ pub(super) struct Places {
     kept: Mutex<BTreeMap<NodeId, Kept>>,
 }
 
-/// What is kept for one node.
+/// The permits reserved for one node.
 struct Kept {
-    /// As of the last dial: in containers and clouds they change.
+    /// Addresses resolved by the last dial. They can change in container and cloud environments.
     addresses: Vec<IpAddr>,
     places: Arc<Semaphore>,
 }
@@ -35,7 +36,7 @@ impl Default for Places {
 }
 
 impl Places {
-    /// A node of the configuration was found at these addresses.
+    /// Reserves permits for a configured node, replacing its previous addresses.
     pub(super) fn keep_for(&self, node: NodeId, addresses: impl Iterator<Item = IpAddr>) {
         let mut kept = self.kept.lock();
         let kept = kept.entry(node).or_insert_with(|| Kept {
@@ -45,15 +46,16 @@ impl Places {
         kept.addresses = addresses.map(|address| address.to_canonical()).collect();
     }
 
-    /// Whether half of the places for whoever comes are taken.
+    /// Returns whether more than half of the shared permits are in use.
     pub(super) fn are_crowded(&self) -> bool {
         self.open.available_permits() < limits::HANDSHAKES_MAX / 2
     }
 
-    /// A place for a handshake with this address, if there is one; given back when it is dropped.
+    /// Acquires a permit for a handshake with `address`, if available. Dropping the permit releases
+    /// it.
     pub(super) fn take(&self, address: IpAddr) -> Option<OwnedSemaphorePermit> {
         let take = |places: &Arc<Semaphore>| Arc::clone(places).try_acquire_owned().ok();
-        // A socket for both protocols shows the older addresses inside of the newer ones.
+        // A dual-stack socket reports IPv4 peers as IPv4-mapped IPv6 addresses.
         let address = address.to_canonical();
         take(&self.open).or_else(|| {
             let kept = self.kept.lock();
@@ -92,7 +94,7 @@ mod tests {
                 "each node has its own reserved permits"
             );
         }
-        // It has moved, and who has its address now is a stranger.
+        // After a node moves, its old address no longer gets reserved permits.
         places.keep_for("eu-1".parse().unwrap(), [address(3)].into_iter());
         assert!(places.take(address(1)).is_none() && places.take(address(3)).is_some());
         drop(flood);

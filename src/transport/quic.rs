@@ -27,46 +27,36 @@ use super::refusals::Refusals;
 use super::trust::Trust;
 use super::{QuicConfig, Refusal};
 
-/// How long shutdown waits for peers to be told; a peer that is gone must not hold it up.
+/// Maximum time that shutdown waits to notify peers, so that an unreachable peer cannot block it.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Why an endpoint could not be opened.
+/// An error opening an endpoint.
 #[derive(Debug, thiserror::Error)]
 pub enum BindError {
-    /// A certificate or key is missing, expired or wrong.
+    /// A certificate or key is missing, expired or invalid.
     #[error(transparent)]
     Certificates(#[from] CertificateError),
-    /// Another process has the port.
+    /// Another process is using the port.
     #[error(
         "UDP {address} is in use by another process: stop it (`ss -lunp` shows it), or set another `quic` address for this node in regions.toml"
     )]
-    AddressInUse {
-        /// The address.
-        address: SocketAddr,
-    },
-    /// The address is not one of this machine, the port needs privileges, or the like.
+    AddressInUse { address: SocketAddr },
+    /// Binding failed, for example because the address is not local or the port is privileged.
     #[error("cannot listen on UDP {address}: check this node's address in regions.toml")]
-    Listen {
-        /// The address.
-        address: SocketAddr,
-        /// What the system said.
-        source: io::Error,
-    },
-    /// The timeouts contradict each other.
+    Listen { address: SocketAddr, source: io::Error },
+    /// The keep-alive interval and the idle timeout are incompatible.
     #[error(
         "a keep-alive interval of {keep_alive_interval:?} is incompatible with an idle timeout \
          of {idle_timeout:?}: it must be greater than zero and less than half of the timeout"
     )]
     Timeouts {
-        /// As configured.
         keep_alive_interval: Duration,
-        /// As configured.
         idle_timeout: Duration,
     },
     /// The TLS library did not accept the certificates although they passed all checks.
     #[error("the TLS library does not accept this node's certificates")]
     Tls(#[from] rustls::Error),
-    /// The TLS library lacks the cipher that QUIC begins with.
+    /// The TLS library does not provide QUIC's initial cipher suite.
     #[error("the TLS library does not support QUIC")]
     Ciphers(#[from] NoInitialCipherSuite),
     /// Called outside of a tokio runtime.
@@ -74,7 +64,8 @@ pub enum BindError {
     NoRuntime,
 }
 
-/// Implements [`Network`] over QUIC. Dropping it closes all connections, as `shutdown` does, without waiting.
+/// Implements [`Network`] over QUIC. Dropping it closes all connections, as `shutdown` does,
+/// without waiting.
 pub struct QuicNetwork {
     dialer: Dialer,
     local_address: SocketAddr,
@@ -84,10 +75,11 @@ pub struct QuicNetwork {
 }
 
 impl QuicNetwork {
-    /// Loads the certificates, opens the socket and starts to accept. Must be called inside a tokio runtime.
+    /// Loads the certificates, binds the socket and starts accepting connections. Must be called
+    /// inside a tokio runtime.
     ///
     /// # Errors
-    /// When a certificate is not usable, the address is taken or the timeouts contradict each other.
+    /// Fails if a certificate is unusable, the address is in use or the timeouts are incompatible.
     pub fn bind(config: &QuicConfig) -> Result<Self, BindError> {
         let runtime = quinn::default_runtime().ok_or(BindError::NoRuntime)?;
         let (trust, server) = Trust::load(config)?;
@@ -136,38 +128,39 @@ impl QuicNetwork {
         })
     }
 
-    /// Where it listens; the port is the real one where 0 was asked for.
+    /// Returns the bound address, including the assigned port if port 0 was requested.
     #[must_use]
     pub fn local_address(&self) -> SocketAddr {
         self.local_address
     }
 
-    /// Who this node's certificate says it is, and when that expires.
+    /// Returns the identity and expiry time of this node's certificate.
     #[must_use]
     pub fn identity(&self) -> PeerIdentity {
         self.dialer.trust.identity()
     }
 
-    /// Tells what this node shows and whom it trusts, also when the endpoint is gone.
+    /// Returns a callback that reports the current certificate and trusted CAs. It remains usable
+    /// after the endpoint is dropped.
     #[must_use]
     pub fn credentials(&self) -> ShowCredentials {
         let trust = Arc::clone(&self.dialer.trust);
         Arc::new(move || trust.credentials())
     }
 
-    /// The latest incoming handshakes that failed, one for each host and reason, oldest first.
+    /// Returns recent failed incoming handshakes, one per host and reason, oldest first.
     #[must_use]
     pub fn last_refusals(&self) -> Vec<Refusal> {
         self.refusals.latest()
     }
 
-    /// As `dial`, with access to QUIC itself.
+    /// Like `dial`, but returns the concrete QUIC connection.
     #[cfg(test)]
     pub(super) async fn dial_quic(&self, target: &DialTarget) -> Result<Arc<QuicConnection>, LinkError> {
         self.dialer.dial(target).await
     }
 
-    /// Dials from now on with certificates that `bind` would not have taken.
+    /// Uses `certificates` for future dials, bypassing the validation in `bind`.
     #[cfg(test)]
     pub(super) fn show_other_certificates(&self, certificates: NodeCertificates) {
         let server = self.dialer.trust.change(certificates);
@@ -207,7 +200,7 @@ impl Network for QuicNetwork {
 
     async fn shutdown(&self) {
         self.close();
-        // Whoever is not told in time finds out by its idle timeout.
+        // Peers that are not notified in time detect the close through their idle timeout.
         let _ = tokio::time::timeout(SHUTDOWN_TIMEOUT, self.dialer.endpoint.wait_idle()).await;
     }
 }

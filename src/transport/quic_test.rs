@@ -1,4 +1,4 @@
-//! Tests of the QUIC transport: the port's conformance suite, and what is particular to QUIC.
+//! Tests for the QUIC transport: the link conformance suite and QUIC-specific behavior.
 
 use std::net::UdpSocket;
 use std::sync::Arc;
@@ -112,7 +112,7 @@ async fn garbage_on_the_port_is_ignored() {
             *byte = state.to_be_bytes()[0];
         }
         if length % 2 == 0 {
-            // The shape of a QUIC version 1 Initial.
+            // Mimic the header of a QUIC version 1 Initial packet.
             garbage.splice(0..length.min(5), [0xc3, 0, 0, 0, 1].into_iter().take(length));
         }
         socket.send_to(&garbage, acceptor.local_address()).unwrap();
@@ -120,7 +120,7 @@ async fn garbage_on_the_port_is_ignored() {
     let target = target_of(&acceptor);
     let (dialled, accepted) = within(async { tokio::join!(dialler.dial(&target), acceptor.accept()) }).await;
     let (dialled, accepted) = (dialled.unwrap(), accepted.unwrap());
-    // Garbage during a connection does not disturb it either.
+    // Garbage does not affect an established connection either.
     socket.send_to(&[0x40; 1200], acceptor.local_address()).unwrap();
     let mut stream = within(dialled.open_stream()).await.unwrap();
     within(stream.sender.send(Bytes::from_static(b"still here")))
@@ -144,7 +144,7 @@ async fn handshakes_that_never_finish_do_not_hold_up_others() {
     let mut impatient = cluster.config("us-east-1");
     impatient.dial_timeout = Duration::from_millis(1);
     let impatient = QuicNetwork::bind(&impatient).unwrap();
-    // Each passes on how a handshake begins, and nothing after that.
+    // Each relay forwards only the first packet of a handshake.
     let mut relays = Vec::new();
     for _ in 0..limits::HANDSHAKES_MAX * 2 {
         let relay = UdpSocket::bind(LOOPBACK).unwrap();
@@ -153,7 +153,7 @@ async fn handshakes_that_never_finish_do_not_hold_up_others() {
         let mut packet = [0; 1500];
         let length = loop {
             assert!(impatient.dial(&meant).await.is_err());
-            // On a busy machine the time may be over before anything was sent.
+            // On a busy machine, the dial may time out before sending anything.
             if let Ok(length) = relay.recv(&mut packet) {
                 break length;
             }
@@ -167,12 +167,14 @@ async fn handshakes_that_never_finish_do_not_hold_up_others() {
     let target = target_of(&acceptor);
     let (dialled, accepted) = within(async { tokio::join!(dialler.dial(&target), acceptor.accept()) }).await;
     assert!(dialled.is_ok() && accepted.is_some());
-    // Those that got a place gave it back; the others had to prove their address first.
+    // Handshakes that got a permit time out and release it. The rest had to validate their address
+    // first.
     let reason = refusal(&acceptor).await;
     assert!(reason.contains("handshake timed out after"), "{reason}");
 }
 
-/// Both ends of a connection, the dialling one with access to QUIC itself.
+/// Returns both networks and both ends of a connection. The dialer's end exposes the raw QUIC
+/// connection.
 async fn raw_pair(
     cluster: &Cluster,
 ) -> (
@@ -251,7 +253,7 @@ async fn a_silent_peer_is_noticed_after_the_idle_timeout() {
         (Duration::from_millis(100), Duration::from_millis(500));
     let dialler = QuicNetwork::bind(&config).unwrap();
 
-    // The peer lives in a runtime of its own, which is stopped as a crashed process would be.
+    // The peer runs in a separate runtime, which is shut down to simulate a crash.
     cluster.issue("eu-west", "eu-west-1", 365);
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .worker_threads(1)
@@ -263,8 +265,9 @@ async fn a_silent_peer_is_noticed_after_the_idle_timeout() {
         .spawn(async move { QuicNetwork::bind(&peer_config).unwrap() })
         .await
         .unwrap();
-    // Kept alive over several idle timeouts. A machine that stalls for longer than one of them ends a connection too, so one
-    // that lasts is enough: without anything to keep it alive none would.
+    // Keep-alives must hold the connection open across several idle timeouts. A stalled machine can
+    // still time out, so retry until one connection survives, which is impossible without
+    // keep-alives.
     let connection = within(async {
         loop {
             let connection = dialler.dial(&target_of(&acceptor)).await.unwrap();

@@ -1,6 +1,8 @@
-//! Turns what QUIC and TLS say into sentences: what is wrong, on which side, and what helps.
+//! Converts QUIC and TLS errors into messages that state the problem, the side at fault and the
+//! fix.
 //!
-//! Words that came from a peer are cut and stripped of control characters before they reach an error or a log.
+//! Text from a peer is truncated and stripped of control characters before it reaches an error or a
+//! log.
 
 use std::time::{Duration, UNIX_EPOCH};
 
@@ -10,22 +12,23 @@ use rustls::AlertDescription;
 use crate::model::limits;
 use crate::ports::link::{CloseCode, LinkError};
 
-/// Crypto errors of QUIC are 0x100 plus the TLS alert (RFC 9001, 4.8).
+/// QUIC crypto error codes are 0x100 plus the TLS alert (RFC 9001, 4.8).
 const CRYPTO_ERROR_BASE: u64 = 0x100;
 
 /// The end of the year 9999, after which dates cannot be written as RFC 3339.
 const READABLE_MAX: Duration = Duration::from_secs(253_402_300_799);
 
-/// Whose certificate, version or protocol was not accepted.
+/// The side whose certificate, version or protocol was rejected.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Side {
-    /// This side refused the peer.
+    /// This node rejected the peer.
     Peer,
-    /// The peer refused this side.
+    /// The peer rejected this node.
     Local,
 }
 
-/// Why a connection is gone, as the port's error. `local_reason` is why this side closed it, where it did.
+/// Converts a QUIC connection error into a link error. `local_reason` is the close reason if this
+/// node closed the connection.
 pub(super) fn link_error(error: &ConnectionError, local_reason: Option<&str>) -> LinkError {
     if let Some(sentence) = tls_sentence(error) {
         return LinkError::Handshake(sentence);
@@ -51,7 +54,8 @@ pub(super) fn link_error(error: &ConnectionError, local_reason: Option<&str>) ->
                  handshakes in progress"
                     .to_owned(),
             ),
-            // What an application says before the handshake is done is withheld by QUIC (RFC 9000, 10.2.3).
+            // QUIC withholds application close reasons until the handshake completes (RFC 9000,
+            // 10.2.3).
             TransportErrorCode::APPLICATION_ERROR => {
                 LinkError::Failed("the peer closed the connection during the handshake".to_owned())
             }
@@ -68,7 +72,7 @@ pub(super) fn link_error(error: &ConnectionError, local_reason: Option<&str>) ->
     }
 }
 
-/// The words of a peer, fit to be shown: cut, without control characters.
+/// Makes text from a peer safe to display by replacing control characters and truncating it.
 pub(crate) fn peer_words(bytes: &[u8]) -> String {
     let text = String::from_utf8_lossy(bytes);
     let printable: String = text
@@ -78,12 +82,12 @@ pub(crate) fn peer_words(bytes: &[u8]) -> String {
     cut(&printable).to_owned()
 }
 
-/// The text up to the limit for reasons, at a character's edge.
+/// Truncates `text` to the close reason limit, at a character boundary.
 pub(super) fn cut(text: &str) -> &str {
     &text[..text.floor_char_boundary(limits::CLOSE_REASON_BYTES_MAX)]
 }
 
-/// The sentence for a failed TLS handshake, or `None` for any other error.
+/// Returns the message for a failed TLS handshake, or `None` for any other error.
 fn tls_sentence(error: &ConnectionError) -> Option<String> {
     let (side, code, words) = match error {
         ConnectionError::TransportError(error) => (Side::Peer, error.code, error.reason.as_bytes()),
@@ -95,14 +99,15 @@ fn tls_sentence(error: &ConnectionError) -> Option<String> {
         .and_then(|alert| u8::try_from(alert).ok())?;
     let alert = AlertDescription::from(alert);
     let detail = match alert {
-        // The library's words count the seconds since, so each would be a new reason, and people do not read seconds.
+        // The rustls message contains the elapsed seconds, which is hard to read and would defeat
+        // log deduplication.
         AlertDescription::CertificateExpired => validity_words(&peer_words(words)).unwrap_or_default(),
         _ => peer_words(words),
     };
     Some(with_detail(&alert_sentence(side, alert), detail.as_bytes()))
 }
 
-/// The moment in the library's words about a certificate that is not valid now, readable.
+/// Extracts the validity bound from a rustls error message and describes it with an RFC 3339 date.
 pub(crate) fn validity_words(words: &str) -> Option<String> {
     [
         ("not valid after ", "expired at"),
@@ -113,7 +118,7 @@ pub(crate) fn validity_words(words: &str) -> Option<String> {
         let (_, rest) = words.split_once(before)?;
         let digits = rest.split(|c: char| !c.is_ascii_digit()).next()?;
         let time = UNIX_EPOCH.checked_add(Duration::from_secs(digits.parse().ok()?))?;
-        // Formatting fails beyond the year 9999, which a peer may well claim.
+        // Formatting fails after the year 9999, and the peer controls this value.
         (time <= UNIX_EPOCH + READABLE_MAX)
             .then(|| format!("it {meaning} {}", humantime::format_rfc3339_seconds(time)))
     })
@@ -128,7 +133,7 @@ fn with_detail(sentence: &str, words: &[u8]) -> String {
 }
 
 fn alert_sentence(side: Side, alert: AlertDescription) -> String {
-    // HERE stands for the side whose certificate it is.
+    // `HERE` is replaced with the side that owns the certificate.
     let refused_certificate = |what: &str, help: &str| match side {
         Side::Peer => format!(
             "the peer's certificate {what}: {}",
@@ -146,7 +151,7 @@ fn alert_sentence(side: Side, alert: AlertDescription) -> String {
             "has expired, or is not valid yet",
             "renew it HERE with `atoll certs issue --force`, or check both clocks",
         ),
-        // A bad signature is what an authority of the same name with another key looks like.
+        // A CA with the same name but a different key causes a bad signature.
         AlertDescription::UnknownCA | AlertDescription::DecryptError => refused_certificate(
             "was not issued by the cluster's CA",
             "give both nodes the same ca.pem, and certificates issued by it",

@@ -1,7 +1,7 @@
-//! Handshakes that failed on the accepting side: remembered for the status, logged at a bounded rate.
+//! Records failed incoming handshakes for status output and logs them at a limited rate.
 //!
-//! A misconfigured peer redials for ever and a scanner tries often; neither may fill the log. Each address and
-//! reason is logged once in a while, and all together stay within a budget.
+//! Misconfigured peers and port scanners retry indefinitely and must not flood the log. Logging is
+//! limited both per host and reason, and overall.
 
 use std::collections::VecDeque;
 use std::net::{IpAddr, SocketAddr};
@@ -11,29 +11,29 @@ use parking_lot::Mutex;
 
 use crate::model::limits;
 
-/// The same reason from the same host is logged again only after this long.
+/// Minimum interval between log lines for the same host and reason.
 const REPEATED_AFTER: Duration = Duration::from_secs(60);
 
-/// Lines that may be logged in each [`BUDGET_PERIOD`], whatever the addresses.
+/// Maximum number of log lines per [`BUDGET_PERIOD`], across all hosts.
 const BUDGET_LINES: u32 = 20;
 
-/// See [`BUDGET_LINES`].
+/// Length of the window that [`BUDGET_LINES`] applies to.
 const BUDGET_PERIOD: Duration = Duration::from_secs(60);
 
 /// An incoming handshake that failed.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Refusal {
-    /// Where it came from.
+    /// The peer's address.
     pub address: SocketAddr,
-    /// Why it failed, as a sentence.
+    /// Human-readable failure reason.
     pub reason: String,
-    /// When it last failed for this reason.
+    /// Time of the most recent failure with this host and reason.
     pub at: SystemTime,
-    /// How often it failed for this reason, as far as remembered.
+    /// Number of failures since this entry was created.
     pub count: u64,
 }
 
-/// The refusals of one endpoint.
+/// The recent rejections of an endpoint.
 #[derive(Default)]
 pub(super) struct Refusals {
     state: Mutex<State>,
@@ -44,7 +44,7 @@ struct State {
     /// Oldest first; at most [`limits::REFUSALS_KEPT_MAX`].
     kept: VecDeque<Kept>,
     period: Option<(Instant, u32)>,
-    /// Not logged since the last line that was.
+    /// Number of rejections suppressed since the last log line.
     suppressed_count: u64,
 }
 
@@ -54,7 +54,7 @@ struct Kept {
 }
 
 impl Refusals {
-    /// Remembers a refusal and logs it, unless the same was logged lately or the budget is spent.
+    /// Records a rejection and logs it, unless it was logged recently or the log budget is spent.
     pub(super) fn record(&self, address: SocketAddr, reason: &str) {
         let line = self
             .state
@@ -65,7 +65,7 @@ impl Refusals {
         }
     }
 
-    /// The latest refusals, one for each host and reason, oldest first.
+    /// Returns recent rejections, one per host and reason, oldest first.
     pub(super) fn latest(&self) -> Vec<Refusal> {
         self.state
             .lock()
@@ -77,7 +77,8 @@ impl Refusals {
 }
 
 impl State {
-    /// Whether it is to be logged, and then how many were not since the last one.
+    /// Records a rejection. If it should be logged, returns the number suppressed since the last
+    /// log line.
     fn note(&mut self, address: SocketAddr, reason: &str, now: Instant, at: SystemTime) -> Option<u64> {
         let mut kept = self.take(address.ip(), reason).unwrap_or_else(|| Kept {
             refusal: Refusal {
@@ -88,7 +89,7 @@ impl State {
             },
             logged: None,
         });
-        // The port changes with each restart of the peer; the latest helps most.
+        // Keep the latest port, since it changes whenever the peer restarts.
         kept.refusal.address = address;
         kept.refusal.at = at;
         kept.refusal.count += 1;
@@ -117,7 +118,7 @@ impl State {
         self.kept.remove(index)
     }
 
-    /// Takes one line from the budget, if one is left.
+    /// Consumes one line of the log budget. Returns `false` if the budget is spent.
     fn spend(&mut self, now: Instant) -> bool {
         let spent = match self.period {
             Some((began, spent)) if now.duration_since(began) < BUDGET_PERIOD => spent,

@@ -1,8 +1,8 @@
-//! Frames on a QUIC stream: the length as u32, little-endian, then that many bytes.
+//! Length-prefixed framing on a QUIC stream: a little-endian `u32` followed by the payload.
 //!
-//! Both directions survive cancellation: a `receive` that is dropped loses nothing, and a `send` that is dropped
-//! half-way is completed by the next one (or the stream ends inside a frame, which the peer reports). The receiver
-//! never trusts a length: memory grows with the bytes that arrive, not with those that are announced.
+//! Both directions are cancel safe. A dropped `receive` loses no data. A partially completed `send`
+//! is finished by the next one; otherwise the stream ends mid-frame, which the peer reports. The
+//! receiver allocates as bytes arrive, never based on the declared length.
 
 use std::sync::Arc;
 
@@ -15,10 +15,10 @@ use crate::ports::link::{CloseCode, FrameReceiver, FrameSender, LinkError};
 
 use super::connection::Link;
 
-/// Bytes of the length in front of each frame.
+/// Size of the length prefix.
 pub(super) const HEADER_BYTES: usize = 4;
 
-/// Bytes taken from the stream at a time; what arrived with one packet is less.
+/// Maximum number of bytes per read. Larger than any single packet.
 const READ_BYTES_MAX: usize = 64 * 1024;
 
 /// Sends frames on a stream. Dropping it finishes the stream.
@@ -38,10 +38,10 @@ impl QuicSender {
         }
     }
 
-    /// Hands the current frame to QUIC, which keeps references, not copies.
+    /// Passes the current frame to QUIC without copying it.
     async fn flush(&mut self) -> Result<(), LinkError> {
         while self.unsent.iter().any(|part| !part.is_empty()) {
-            // Parts are advanced in place, so that a dropped call leaves exactly what is still to be sent.
+            // The chunks are advanced in place, so cancellation leaves exactly the unsent bytes.
             self.stream
                 .write_chunks(&mut self.unsent)
                 .await
@@ -75,13 +75,13 @@ impl FrameSender for QuicSender {
     }
 }
 
-/// Receives frames from a stream. Dropping it tells the peer to stop sending.
+/// Receives frames from a stream. Dropping it signals the peer to stop sending.
 pub(super) struct QuicReceiver {
     stream: RecvStream,
     link: Arc<Link>,
-    /// Taken from the stream, not yet part of a frame.
+    /// Bytes read from the stream but not yet added to a frame.
     arrived: Bytes,
-    /// Bytes of the current frame, its header included.
+    /// The partially assembled frame, including its header.
     frame: BytesMut,
 }
 
@@ -95,7 +95,7 @@ impl QuicReceiver {
         }
     }
 
-    /// Moves what arrived into the current frame; the frame, once it is complete.
+    /// Appends buffered bytes to the current frame, and returns the payload once it is complete.
     fn assemble(&mut self) -> Result<Option<Bytes>, LinkError> {
         self.take_arrived(HEADER_BYTES);
         let Some(header) = self.frame.first_chunk::<HEADER_BYTES>() else {
@@ -120,8 +120,9 @@ impl QuicReceiver {
         Ok(Some(frame))
     }
 
-    /// Moves bytes until the current frame has `frame_bytes`, or none are left. They are copied, because a slice
-    /// would keep the whole receive buffer of the endpoint alive for as long as somebody holds the frame.
+    /// Appends buffered bytes until the frame has `frame_bytes` bytes or the buffer is empty.
+    /// Copies the bytes, because a slice would keep the endpoint's whole receive buffer alive as
+    /// long as the frame.
     fn take_arrived(&mut self, frame_bytes: usize) {
         let count = frame_bytes
             .saturating_sub(self.frame.len())

@@ -1,4 +1,4 @@
-//! A cluster for tests: an authority in a temporary folder, and nodes on the loopback interface.
+//! A test cluster with a CA in a temporary directory and nodes on the loopback interface.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -16,11 +16,11 @@ pub(super) const LOOPBACK: SocketAddr =
 
 pub(super) const DAY: Duration = Duration::from_secs(24 * 60 * 60);
 
-/// A cluster of its own: a folder with an authority.
+/// An isolated cluster with its own CA.
 pub(crate) struct Cluster {
     _folder: tempfile::TempDir,
     pub(super) certificates: CertificateFolder,
-    /// Longer than in production: a dial that should succeed does so on a machine however busy.
+    /// Longer than in production, so that valid dials succeed even on a busy machine.
     dial_timeout: Duration,
 }
 
@@ -38,7 +38,7 @@ impl Cluster {
         }
     }
 
-    /// For the tests that wait until a handshake is given up.
+    /// Shortens the dial timeout, for tests that wait for a handshake to time out.
     pub(super) fn impatient(self) -> Self {
         Self {
             dial_timeout: Duration::from_secs(1),
@@ -78,7 +78,7 @@ impl Harness for Cluster {
     }
 
     fn address_of_nobody(&self) -> String {
-        // No test can be given a port of the system's own.
+        // Port 1 is outside the ephemeral range, so no other test can be assigned it.
         "127.0.0.1:1".to_owned()
     }
 }
@@ -103,7 +103,7 @@ pub(super) fn cluster() -> Cluster {
     Cluster::new("dev")
 }
 
-/// What the accepting side said about the last handshake that it refused.
+/// Waits until `acceptor` has rejected a handshake and returns the latest reason.
 pub(super) async fn refusal(acceptor: &QuicNetwork) -> String {
     within(async {
         loop {

@@ -1,7 +1,9 @@
-//! TLS for the links: version 1.3 only, both sides show certificates, the cluster's authorities are the only roots.
+//! TLS for peer links: TLS 1.3 only, with mutual authentication and the cluster's CAs as the only
+//! roots.
 //!
-//! Sessions are never resumed: a resumed session skips the certificates, and a node whose certificate has expired
-//! since would get in. Handshakes are rare (links live long), so the round trip saved would buy nothing.
+//! Session resumption is disabled because it skips certificate checks, which would admit a node
+//! whose certificate has since expired. Links are long-lived, so faster handshakes would gain
+//! nothing.
 
 use std::sync::Arc;
 
@@ -12,16 +14,16 @@ use rustls::{ClientConfig, ServerConfig, version};
 
 use super::certificates::{NodeCertificates, client_verifier, provider, roots};
 
-/// The protocol named in the handshake (ALPN). A change that old nodes cannot follow gets a new number.
+/// The ALPN protocol name. Incompatible changes get a new number.
 pub const ALPN: &[u8] = b"atoll/1";
 
-/// The configurations of both roles of a node.
+/// A node's client and server TLS configurations.
 pub struct TlsConfigs {
     pub client: ClientConfig,
     pub server: ServerConfig,
 }
 
-/// Builds the configurations of a node. `time` decides when certificates are expired.
+/// Builds a node's TLS configurations. `time` is the clock for certificate validity checks.
 pub fn tls_configs(
     certificates: &NodeCertificates,
     time: &Arc<dyn TimeProvider>,

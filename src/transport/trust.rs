@@ -1,8 +1,8 @@
-//! What an endpoint shows to others and whose certificates it takes. Both follow the files: what is renewed there is used for
-//! the next handshake, with no restart and no connection lost.
+//! An endpoint's certificate and trusted CAs. Both are reloaded from disk and apply to the next
+//! handshake, so renewal needs no restart and drops no connections.
 //!
-//! A connection outlives the certificates that it began with, but not the trust in them: when an authority goes, so do the
-//! connections that rest on it. Else whoever had its key would stay connected.
+//! A connection survives the expiry of its certificates, but is closed when its CA is removed.
+//! Otherwise, an attacker with the CA's key would stay connected.
 
 use std::sync::{Arc, Weak};
 use std::time::SystemTime;
@@ -22,15 +22,15 @@ use super::connection::Link;
 use super::tls::tls_configs;
 use super::{BindError, QuicConfig};
 
-/// What closes a connection whose authority has gone.
+/// Close reason for a connection whose CA was removed.
 const NOT_TRUSTED: &str = "the CA of the peer's certificate is no longer trusted: issue a new certificate with `atoll \
      certs issue --force` and install it on the peer";
 
-/// What closes a connection whose certificate was revoked.
+/// Close reason for a connection whose certificate was revoked.
 const REVOKED: &str = "the peer's certificate was revoked: issue a new certificate with `atoll certs issue \
      --force` and install it on the peer";
 
-/// The certificates in use, and the connections that rest on them.
+/// The certificates in use and the connections that depend on them.
 pub(super) struct Trust {
     config: QuicConfig,
     state: Mutex<State>,
@@ -39,17 +39,16 @@ pub(super) struct Trust {
 struct State {
     certificates: NodeCertificates,
     client: ClientConfig,
-    /// What is wrong with the files now.
     trouble: Trouble,
     connections: Vec<Known>,
-    /// What is refused though its authority is trusted. What was ever in the files stays until the node starts again, so that copying them
-    /// opens no door for a moment.
+    /// All revocations seen since startup. Entries are never removed, so replacing the files cannot
+    /// briefly readmit a revoked certificate.
     revoked: Revoked,
-    /// Connections that were refused or closed for that.
+    /// Number of connections rejected or closed because of a revocation.
     revoked_connections: u64,
 }
 
-/// A connection, and on what it rests.
+/// A connection, with the certificate chain and CA that authenticated it.
 struct Known {
     link: Weak<Link>,
     chain: Vec<CertificateDer<'static>>,
@@ -58,7 +57,7 @@ struct Known {
 }
 
 impl Trust {
-    /// Loads the files; with what to accept by.
+    /// Loads the certificate files. Also returns the initial server configuration.
     pub(super) fn load(config: &QuicConfig) -> Result<(Self, ServerConfig), BindError> {
         let certificates = NodeCertificates::load(&config.certificates, config.now())?;
         let revoked = config.certificates.revoked()?;
@@ -81,17 +80,17 @@ impl Trust {
         Ok((trust, server))
     }
 
-    /// What to dial with.
+    /// Returns the current configuration for outgoing connections.
     pub(super) fn client(&self) -> ClientConfig {
         self.state.lock().client.clone()
     }
 
-    /// Who this node is.
+    /// Returns this node's identity.
     pub(super) fn identity(&self) -> PeerIdentity {
         self.state.lock().certificates.identity.clone()
     }
 
-    /// What is in use, for people.
+    /// Summarizes the certificates in use, for status output.
     pub(super) fn credentials(&self) -> Credentials {
         let state = self.state.lock();
         let own = anchor(
@@ -117,7 +116,7 @@ impl Trust {
         }
     }
 
-    /// Takes note of a connection that was just made with these certificates.
+    /// Starts tracking a new connection. Fails if `chain` is revoked or no longer trusted.
     pub(super) fn watch(&self, link: &Arc<Link>, chain: Vec<CertificateDer<'static>>) -> Result<(), String> {
         let since = self.config.now();
         let mut state = self.state.lock();
@@ -137,7 +136,7 @@ impl Trust {
         Ok(())
     }
 
-    /// Reads the files from time to time, until `stopped`.
+    /// Periodically reloads the certificate files until `stopped` is canceled.
     pub(super) async fn follow_files(self: Arc<Self>, endpoint: Endpoint, stopped: CancellationToken) {
         let interval = self.config.certificates_read_interval;
         let read = move || {
@@ -152,14 +151,14 @@ impl Trust {
         }
     }
 
-    /// Reads the files; what to accept by from now on, if they have changed.
+    /// Reloads the files. Returns a new server configuration if they have changed and are valid.
     fn read_files(&self) -> Option<ServerConfig> {
         let files = &self.config.certificates;
-        // First, and whatever else is wrong with the files.
+        // Apply revocations first, even if the files are otherwise invalid.
         let revoked = files.revoked().map(|revoked| self.revoke(revoked));
         let read = revoked.and_then(|()| NodeCertificates::load(files, self.config.now()));
         let read = read.and_then(|read| {
-            // The node stays who it is.
+            // A reload must not change the node's identity.
             NodeName::of(&self.identity()).check(&read.identity, files)?;
             Ok(read)
         });
@@ -184,7 +183,7 @@ impl Trust {
         }
     }
 
-    /// Refuses these from now on.
+    /// Adds revocations and closes the affected connections.
     fn revoke(&self, revoked: Revoked) {
         let mut state = self.state.lock();
         if !state.revoked.extend(revoked) {
@@ -204,7 +203,8 @@ impl Trust {
         }
     }
 
-    /// Uses other certificates from now on; what to accept by.
+    /// Switches to `certificates` and closes connections that are no longer trusted. Returns the
+    /// new server configuration.
     pub(super) fn change(&self, certificates: NodeCertificates) -> Result<ServerConfig, BindError> {
         let (client, server) = quic_configs(&self.config, &certificates)?;
         let mut state = self.state.lock();
@@ -218,7 +218,7 @@ impl Trust {
         .concat();
         let (mut kept, mut closed) = (Vec::new(), Vec::new());
         for mut known in std::mem::take(&mut state.connections) {
-            // As of the handshake: what has only expired since is no reason to close it.
+            // Verify as of the handshake time, so that later expiry does not close the connection.
             match anchor(&authorities, &known.chain, known.since) {
                 Some(authority) => {
                     known.authority = authority.clone();

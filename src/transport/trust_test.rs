@@ -1,4 +1,4 @@
-//! Tests of certificates that change while an endpoint runs.
+//! Tests for reloading certificates on a running endpoint.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
@@ -14,7 +14,7 @@ use super::QuicNetwork;
 use super::certificates::{Validity, create_authority};
 use super::test_cluster::{Cluster, DAY, cluster, refusal, target_of};
 
-/// A clock that is so many days ahead.
+/// A clock that runs ahead by an adjustable number of days.
 #[derive(Debug, Default)]
 struct DaysAhead(AtomicU32);
 
@@ -26,7 +26,7 @@ impl TimeProvider for DaysAhead {
     }
 }
 
-/// A node that looks at its files all the time.
+/// Binds a node that reloads its certificate files every 5 ms.
 fn bind(cluster: &Cluster, region: &str, node: &str) -> Arc<QuicNetwork> {
     bind_at(&Arc::default(), cluster, region, node)
 }
@@ -39,7 +39,7 @@ fn bind_at(time: &Arc<DaysAhead>, cluster: &Cluster, region: &str, node: &str) -
     Arc::new(QuicNetwork::bind(&config).unwrap())
 }
 
-/// Waits until a node's credentials are as they should be.
+/// Waits until a node's credentials satisfy the predicate, and returns them.
 async fn shows(network: &QuicNetwork, is_wanted: impl Fn(&Credentials) -> bool) -> Credentials {
     let show = network.credentials();
     within(async {
@@ -84,7 +84,7 @@ async fn an_authority_takes_the_place_of_another_and_only_what_rests_on_the_old_
     for node in [&us, &eu] {
         shows(node, |credentials| credentials.authorities.len() == 2).await;
     }
-    // One after the other: in between each has a certificate of another authority.
+    // Reissue one node at a time, so that the nodes temporarily use different CAs.
     cluster.issue("us-east", "us-east-1", 365);
     shows(&us, |credentials| credentials.authorities[1].issued_own).await;
     let (_mixed, _mixed_there) = connect(&eu, &us).await;
@@ -112,7 +112,7 @@ async fn an_authority_takes_the_place_of_another_and_only_what_rests_on_the_old_
     let (here, there) = within(async { tokio::join!(old.closed(), old_there.closed()) }).await;
     let says_why = |error: &LinkError| error.to_string().contains("no longer trusted");
     assert!(says_why(&here) && says_why(&there), "{here} {there}");
-    // The others go on.
+    // Connections that use the new CA stay open.
     let mut stream = new.open_stream().await.unwrap();
     stream.sender.send("still here".into()).await.unwrap();
     let mut accepted = new_there.accept_stream().await.unwrap();
@@ -178,7 +178,7 @@ async fn files_that_cannot_be_used_change_nothing_and_are_named() {
         shows(&us, says).await;
         connect(&us, &eu).await;
     }
-    // That of another node is no renewal.
+    // Another node's certificate is not accepted as a renewal.
     let others = cluster.certificates.node("eu-west-1".parse().unwrap());
     std::fs::copy(&others.key, &files.key).unwrap();
     let own = std::fs::read(&files.certificate).unwrap();
@@ -204,7 +204,7 @@ async fn a_revoked_certificate_ends_its_connections_and_makes_none_until_another
         bind(&cluster, "eu-west", "eu-west-1"),
     );
     let (dialled, accepted) = connect(&eu, &us).await;
-    // Certificates say in which second they were made.
+    // Certificate issue times have a resolution of one second.
     tokio::time::sleep(Duration::from_millis(1100)).await;
     cluster
         .certificates
@@ -222,7 +222,7 @@ async fn a_revoked_certificate_ends_its_connections_and_makes_none_until_another
     let restarted = QuicNetwork::bind(&cluster.config("eu-west-1")).err().unwrap();
     assert!(is_revoked(&restarted), "{restarted}");
 
-    // The list stays, whatever becomes of the authorities.
+    // The revocation list survives changes to the CAs.
     add_authority(&cluster, 3650);
     cluster.issue("eu-west", "eu-west-1", 365);
     within(async {

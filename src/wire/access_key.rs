@@ -1,7 +1,7 @@
-//! The keys of clients as registers of the namespace `_iam`, one for each.
+//! Stores each access key as a register in the `_iam` namespace.
 //!
-//! A record is what [`encode`] writes of a key, with a proof that whoever wrote it has the cluster's `auth.key`. What is wrong with that is
-//! not for this file to find out; but nobody may [`decode`] a key before.
+//! A record contains the output of [`encode`] and a proof that the writer had the cluster's
+//! `auth.key`. This module does not verify the proof. Callers must do so before calling [`decode`].
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
@@ -13,62 +13,62 @@ use crate::wire::codec::{self, DecodeError};
 
 const FORMAT: u8 = 1;
 
-/// What is in the record of a key, and in the token of a temporary one.
+/// The contents of an access key record, or of the session token of temporary credentials.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SignedKey {
-    /// The version of `auth.key`.
+    /// The version of `auth.key` used for the proof.
     pub version: u32,
-    /// The proof.
+    /// Authenticates `key` with `auth.key`.
     pub proof: [u8; 32],
-    /// The key; in a record as [`encode`] has written it.
+    /// The serialized key. In a record, this is the output of [`encode`].
     pub key: Bytes,
 }
 
 impl SignedKey {
-    /// The bytes.
     #[must_use]
     pub fn encode(&self) -> Vec<u8> {
         codec::encode(self)
     }
 
-    /// Reads what [`Self::encode`] wrote.
+    /// Parses the output of [`Self::encode`].
     ///
     /// # Errors
-    /// [`DecodeError`].
+    /// [`DecodeError`] if the bytes are malformed.
     pub fn decode(bytes: &[u8]) -> Result<Self, DecodeError> {
         codec::decode("an access key record", bytes)
     }
 }
 
-/// The record of a key.
+/// Returns the ID of the record that stores an access key.
 #[must_use]
 pub fn record_of(id: AccessKeyId) -> RecordId {
     let key = Key::new(&id.to_string()).expect("access key IDs are valid record keys");
     RecordId::new(Namespace::iam(), RecordType::Register, key)
 }
 
-/// The key that a record is of.
+/// Parses the access key ID from a record's key.
 #[must_use]
 pub fn id_of(record: &RecordId) -> Option<AccessKeyId> {
     AccessKeyId::parse(record.key.as_str())
 }
 
-/// Whether a record is that of a key.
+/// Returns whether `record` stores an access key.
 #[must_use]
 pub fn is_key(record: &RecordId) -> bool {
     record.namespace == Namespace::iam() && id_of(record).is_some()
 }
 
-/// The bytes of a key.
+/// Serializes an access key, prefixed with the format version.
 #[must_use]
 pub fn encode(key: &AccessKey) -> Vec<u8> {
     codec::encode_versioned(FORMAT, key)
 }
 
-/// Reads what [`encode`] wrote.
+/// Parses the output of [`encode`].
 ///
 /// # Errors
-/// [`DecodeError`], also where a newer version has written it: whoever reads it must refuse the key.
+/// [`DecodeError`] if the bytes are malformed or use a newer format. The caller must then reject
+/// the key.
 pub fn decode(bytes: &[u8]) -> Result<AccessKey, DecodeError> {
     codec::decode_versioned("an access key", FORMAT, bytes)
 }

@@ -1,13 +1,13 @@
-//! How the audit log of a node ends, as a register of the namespace `_iam`: its last line. All nodes have it, so a log that lacks it was cut
-//! off.
+//! Stores the last line of each node's audit log as a register in the `_iam` namespace. The
+//! register is replicated to all nodes, so a log that is missing this line has been truncated.
 
 use crate::model::ids::{Key, Namespace, NodeId};
 use crate::model::record::{RecordId, RecordType};
 
-/// What the keys of these records begin with.
+/// Key prefix of audit head records.
 pub const PREFIX: &str = "audit:";
 
-/// The record of a node.
+/// Returns the ID of a node's audit head record.
 #[must_use]
 pub fn record_of(node: NodeId) -> RecordId {
     let key = Key::new(&format!("{PREFIX}{node}")).expect("node IDs form valid record keys");

@@ -1,4 +1,5 @@
-//! Batches on the wire: packed, compressed where it pays, and unpacked within their announced bounds.
+//! Wire encoding of commit batches. Batches are compressed when that saves space, and decompression
+//! is bounded by the declared size.
 
 use bytes::Bytes;
 
@@ -6,10 +7,11 @@ use crate::model::limits;
 use crate::wire::codec::{self, DecodeError};
 use crate::wire::messages::{Batch, Commits};
 
-/// Under this, compression costs more than it saves.
+/// Batches smaller than this are not worth compressing.
 const COMPRESS_BYTES_MIN: usize = 128;
 
-/// Packs commits for the wire. It keeps the tables of the compression, which take longer to make than a small batch to compress.
+/// Packs commits into batches. Reuses its zstd context, which takes longer to create than a small
+/// batch takes to compress.
 pub struct Packer(zstd::bulk::Compressor<'static>);
 
 impl std::fmt::Debug for Packer {
@@ -19,10 +21,10 @@ impl std::fmt::Debug for Packer {
 }
 
 impl Packer {
-    /// For a zstd level, from 1 to 19.
+    /// Creates a packer with a zstd level from 1 to 19.
     ///
     /// # Panics
-    /// Without memory.
+    /// Panics if the zstd context cannot be allocated.
     #[must_use]
     pub fn new(compression_level: i32) -> Self {
         let compressor = zstd::bulk::Compressor::new(compression_level);
@@ -37,7 +39,7 @@ impl Packer {
             return Batch::Plain(commits);
         }
         match self.0.compress(&plain) {
-            // What does not shrink goes as it is: the receiver is spared the work.
+            // Send incompressible batches uncompressed, to save the receiver the work.
             Ok(compressed) if compressed.len() < plain.len() => Batch::Zstd {
                 plain_bytes: u32::try_from(plain.len()).expect("batches are bounded far below 4 GiB"),
                 bytes: compressed.into(),
@@ -47,10 +49,10 @@ impl Packer {
     }
 }
 
-/// Unpacks what a peer has packed.
+/// Unpacks a batch received from a peer.
 ///
 /// # Errors
-/// [`DecodeError`] for damaged bytes and for more than a frame may hold.
+/// [`DecodeError`] if the batch is corrupt or would exceed the frame size limit.
 pub fn unpack(batch: Batch) -> Result<Commits, DecodeError> {
     match batch {
         Batch::Plain(commits) => Ok(commits),

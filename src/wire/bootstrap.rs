@@ -1,20 +1,20 @@
-//! What a node's data folder says of the bootstrap of its region, under [`meta::bootstrap`](crate::wire::keys::meta::bootstrap).
+//! Encoding of the region bootstrap state that a node stores under
+//! [`meta::bootstrap`](crate::wire::keys::meta::bootstrap).
 
 use crate::model::agreement::BootstrapState;
 use crate::wire::codec::{self, DecodeError};
 
 const BOOTSTRAP_FORMAT: u8 = 1;
 
-/// The bytes of what is known of the bootstrap.
 #[must_use]
 pub fn encode_bootstrap(state: &BootstrapState) -> Vec<u8> {
     codec::encode_versioned(BOOTSTRAP_FORMAT, state)
 }
 
-/// Reads what [`encode_bootstrap`] wrote.
+/// Decodes the output of [`encode_bootstrap`].
 ///
 /// # Errors
-/// [`DecodeError`].
+/// [`DecodeError`] if the input is malformed.
 pub fn decode_bootstrap(bytes: &[u8]) -> Result<BootstrapState, DecodeError> {
     const WHAT: &str = "the bootstrap record";
     let state: BootstrapState = codec::decode_versioned(WHAT, BOOTSTRAP_FORMAT, bytes)?;

@@ -1,7 +1,8 @@
-//! The segment files that hold chunks, and what the index says of them.
+//! Formats of chunk segment files and their index values.
 //!
-//! A segment is a header and records. A record is a header of fixed length and, mostly, the bytes of a chunk. Their checksum is the id of the
-//! chunk, so the header has one for itself alone. What stands in the index starts with a format number, as all values do.
+//! A segment is a header followed by records. Each record has a fixed-size header, usually followed
+//! by the chunk data. The chunk ID serves as the data's checksum, so the header checksum covers
+//! only the header. Like other stored values, index values start with a format number.
 
 use serde::{Deserialize, Serialize};
 
@@ -15,29 +16,28 @@ const USE_FORMAT: u8 = 1;
 const OWNER_FORMAT: u8 = 1;
 const CHECK_BYTES: usize = 8;
 
-/// Names a segment file. They are counted up, and none is used again while anything knows of it.
+/// Identifies a segment file. Numbers increase and are never reused while still referenced.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Serialize, Deserialize)]
 pub struct SegmentNumber(pub u32);
 
-/// What a segment file begins with: the format of all that is in it, and its number.
+/// The header of a segment file: its format version and segment number.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct SegmentHeader(pub SegmentNumber);
 
 impl SegmentHeader {
-    /// Its length.
+    /// Encoded size.
     pub const BYTES: usize = 5;
 
-    /// The bytes.
     #[must_use]
     pub fn encode(self) -> [u8; Self::BYTES] {
         let [a, b, c, d] = self.0.0.to_le_bytes();
         [SEGMENT_FORMAT, a, b, c, d]
     }
 
-    /// Reads what [`Self::encode`] wrote.
+    /// Decodes the output of [`Self::encode`].
     ///
     /// # Errors
-    /// [`DecodeError`], which names an unknown format number.
+    /// [`DecodeError`] if the format number is unknown.
     pub fn decode(bytes: [u8; Self::BYTES]) -> Result<Self, DecodeError> {
         let [format, a, b, c, d] = bytes;
         if format != SEGMENT_FORMAT {
@@ -48,20 +48,20 @@ impl SegmentHeader {
     }
 }
 
-/// What a record begins with.
+/// The header of a record in a segment.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct RecordHeader {
     pub id: ChunkId,
     pub put_at: WallTime,
-    /// How many bytes follow. None where the chunk was there already, and was only put again.
+    /// Length of the chunk data that follows. `None` if the record only refreshes the put time of
+    /// an existing chunk.
     pub len: Option<u32>,
 }
 
 impl RecordHeader {
-    /// Its length.
+    /// Encoded size.
     pub const BYTES: usize = CHECK_BYTES + ChunkId::BYTES + 8 + 4 + 1;
 
-    /// The bytes.
     #[must_use]
     pub fn encode(&self) -> [u8; Self::BYTES] {
         let mut bytes = [0; Self::BYTES];
@@ -74,10 +74,10 @@ impl RecordHeader {
         bytes
     }
 
-    /// Reads what [`Self::encode`] wrote.
+    /// Decodes the output of [`Self::encode`].
     ///
     /// # Errors
-    /// [`DecodeError`], when the checksum is wrong.
+    /// [`DecodeError`] if the checksum does not match.
     pub fn decode(bytes: &[u8; Self::BYTES]) -> Result<Self, DecodeError> {
         if bytes[..CHECK_BYTES] != checksum(&bytes[CHECK_BYTES..]) {
             return Err(DecodeError::new("a chunk header", "checksum mismatch"));
@@ -93,7 +93,7 @@ impl RecordHeader {
         })
     }
 
-    /// Bytes of the whole record.
+    /// Returns the record size, including the header.
     #[must_use]
     pub fn record_bytes(&self) -> u64 {
         Self::BYTES as u64 + u64::from(self.len.unwrap_or(0))
@@ -108,68 +108,66 @@ fn checksum(bytes: &[u8]) -> [u8; CHECK_BYTES] {
         .expect("a hash is longer than the checksum")
 }
 
-/// Where a chunk is.
+/// The location of a stored chunk.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ChunkPlace {
     pub segment: SegmentNumber,
-    /// Where its record begins in the file.
+    /// File offset of the chunk's record.
     pub offset: u64,
-    /// Its bytes.
+    /// Chunk size in bytes.
     pub len: u32,
-    /// When it was put the last time.
+    /// Time of the most recent put.
     pub put_at: WallTime,
 }
 
 impl ChunkPlace {
-    /// The bytes.
     #[must_use]
     pub fn encode(&self) -> Vec<u8> {
         codec::encode_versioned(PLACE_FORMAT, self)
     }
 
-    /// Reads what [`Self::encode`] wrote.
+    /// Decodes the output of [`Self::encode`].
     ///
     /// # Errors
-    /// [`DecodeError`].
+    /// [`DecodeError`] if the input is malformed.
     pub fn decode(bytes: &[u8]) -> Result<Self, DecodeError> {
         codec::decode_versioned("a chunk location", PLACE_FORMAT, bytes)
     }
 }
 
-/// How much of a segment is in use.
+/// Space accounting for a segment.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct SegmentUse {
-    /// Up to where the index has what is in the file.
+    /// File offset up to which the segment is indexed.
     pub end: u64,
-    /// Chunks that are to be found in it.
+    /// Number of live chunks.
     pub chunks: u64,
-    /// Their bytes.
+    /// Total size of the live chunks.
     pub bytes: u64,
 }
 
 impl SegmentUse {
-    /// What the records of these chunks take of the file.
+    /// Returns the size of the live records, including their headers.
     #[must_use]
     pub fn record_bytes(&self) -> u64 {
         self.bytes + self.chunks * RecordHeader::BYTES as u64
     }
 
-    /// Whether they take less than half of it.
+    /// Returns whether live records occupy less than half of the segment.
     #[must_use]
     pub fn is_mostly_unused(&self) -> bool {
         self.record_bytes() * 2 < self.end
     }
 
-    /// The bytes.
     #[must_use]
     pub fn encode(&self) -> Vec<u8> {
         codec::encode_versioned(USE_FORMAT, self)
     }
 
-    /// Reads what [`Self::encode`] wrote.
+    /// Decodes the output of [`Self::encode`].
     ///
     /// # Errors
-    /// [`DecodeError`].
+    /// [`DecodeError`] if the input is malformed.
     pub fn decode(bytes: &[u8]) -> Result<Self, DecodeError> {
         codec::decode_versioned("segment usage", USE_FORMAT, bytes)
     }

@@ -1,39 +1,42 @@
-//! The one place that knows the binary codec: bincode 2 through serde, variable-length integers, little endian.
-//! Decision 0002 says how it would be replaced.
+//! The binary codec: bincode 2 through serde, with little-endian variable-length integers. No other
+//! module depends on this choice. Decision 0002 describes how to replace it.
 
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-/// What the bytes of the largest frame may claim to decode to: [`CLAIMED_BYTES_PER_BYTE_MAX`] for integers of one byte
-/// is more than this, but real frames are not made of them alone.
+/// Decoded-size limit for the largest inputs. A full frame of one-byte integers could exceed it
+/// (see [`CLAIMED_BYTES_PER_BYTE_MAX`]), but real frames do not.
 const CLAIMED_BYTES_MAX: usize = 64 * 1024 * 1024;
 
-/// The codec counts an integer by its width, and one of 128 bits may be encoded in a single byte.
+/// Maximum ratio of decoded to encoded size. bincode charges an integer at its full width, and a
+/// 128-bit integer can be encoded in one byte.
 const CLAIMED_BYTES_PER_BYTE_MAX: usize = 16;
 
-/// Sizes of encodings that have a limit of their own: contexts and small rows, ordinary commits, most batches. Each is
-/// sixteen times the one before, so a length can claim at most 256 times the bytes that it came with.
+/// Upper bound of the smallest input size class, which covers contexts and small rows.
+///
+/// Each class has its own decoded-size limit and is 16 times larger than the previous one. Beyond
+/// the smallest class, a length prefix can therefore claim at most 256 times the input size.
 const SMALL_BYTES_MAX: usize = 1024;
-/// See [`SMALL_BYTES_MAX`].
+/// Upper bound of the size class for typical commits. See [`SMALL_BYTES_MAX`].
 const MEDIUM_BYTES_MAX: usize = 16 * SMALL_BYTES_MAX;
-/// See [`SMALL_BYTES_MAX`].
+/// Upper bound of the size class for most batches. See [`SMALL_BYTES_MAX`].
 const LARGE_BYTES_MAX: usize = 16 * MEDIUM_BYTES_MAX;
 
-/// Room for an encoding before it has to grow: most rows and commits fit, and growing costs more than the room.
+/// Initial capacity of an encoding buffer. Most rows and commits fit, and reallocating costs more
+/// than the unused space.
 const ENCODED_BYTES_EXPECTED: usize = 512;
 
-/// Bytes are not what the codec writes.
+/// An error decoding malformed bytes.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{what} cannot be decoded: {detail}")]
 pub struct DecodeError {
-    /// What was to be decoded.
+    /// Description of the value being decoded.
     pub what: &'static str,
-    /// What the codec says.
+    /// The cause of the failure.
     pub detail: String,
 }
 
 impl DecodeError {
-    /// An error of a decoder above the codec.
     pub fn new(what: &'static str, detail: impl Into<String>) -> Self {
         Self {
             what,
@@ -44,12 +47,12 @@ impl DecodeError {
 
 /// Appends the encoding of `value` to `bytes`.
 pub fn encode_into<T: Serialize>(value: &T, bytes: &mut Vec<u8>) {
-    // Encoding is not limited: what is encoded here was limited where it was made.
+    // Encoding has no size limit, because values are limited when they are created.
     bincode::serde::encode_into_std_write(value, bytes, bincode::config::standard())
         .expect("plain data structures always encode into memory");
 }
 
-/// The encoding of `value`.
+/// Encodes `value` into a new buffer.
 #[must_use]
 pub fn encode<T: Serialize>(value: &T) -> Vec<u8> {
     let mut bytes = Vec::with_capacity(ENCODED_BYTES_EXPECTED);
@@ -57,10 +60,10 @@ pub fn encode<T: Serialize>(value: &T) -> Vec<u8> {
     bytes
 }
 
-/// Decodes a value that takes up all of `bytes`.
+/// Decodes a value that occupies all of `bytes`.
 ///
 /// # Errors
-/// [`DecodeError`], also when bytes are left over.
+/// [`DecodeError`] if the input is malformed or has trailing bytes.
 pub fn decode<T: DeserializeOwned>(what: &'static str, bytes: &[u8]) -> Result<T, DecodeError> {
     let (value, used) = decode_prefix(what, bytes)?;
     if used != bytes.len() {
@@ -72,18 +75,18 @@ pub fn decode<T: DeserializeOwned>(what: &'static str, bytes: &[u8]) -> Result<T
     Ok(value)
 }
 
-/// Decodes a value from the front of `bytes` and says how many it took.
+/// Decodes a value from the start of `bytes` and returns it with the number of bytes consumed.
 ///
 /// # Errors
-/// [`DecodeError`].
+/// [`DecodeError`] if the input is malformed.
 pub fn decode_prefix<T: DeserializeOwned>(
     what: &'static str,
     bytes: &[u8],
 ) -> Result<(T, usize), DecodeError> {
-    // The codec reserves what an announced length claims before it looks whether as much follows, and only a limit that is
-    // known at compile time stops it. With one limit for all, ten bytes of a peer or of a client could reserve what the
-    // largest frame may; so there is one for each order of size, and each holds whatever bytes so few can rightly claim.
-    // `<=`: so many bytes claim at most the limit of their class.
+    // bincode allocates for a declared length before checking that the data follows, and supports
+    // only compile-time limits. With a single limit, ten untrusted bytes could allocate as much as
+    // the largest frame. Each size class therefore has its own limit, which is enough for any valid
+    // input in that class. `<=`: the class bounds are inclusive.
     let decoded = match bytes.len() {
         len if len <= SMALL_BYTES_MAX => {
             decode_claiming::<T, { CLAIMED_BYTES_PER_BYTE_MAX * SMALL_BYTES_MAX }>(bytes)
@@ -105,7 +108,7 @@ fn decode_claiming<T: DeserializeOwned, const BYTES_MAX: usize>(
     bincode::serde::decode_from_slice(bytes, bincode::config::standard().with_limit::<BYTES_MAX>())
 }
 
-/// Puts a format number in front of an encoding.
+/// Encodes `value`, prefixed with a format number.
 #[must_use]
 pub fn encode_versioned<T: Serialize>(format: u8, value: &T) -> Vec<u8> {
     let mut bytes = Vec::with_capacity(ENCODED_BYTES_EXPECTED);
@@ -114,10 +117,10 @@ pub fn encode_versioned<T: Serialize>(format: u8, value: &T) -> Vec<u8> {
     bytes
 }
 
-/// Decodes what [`encode_versioned`] wrote with the same format number.
+/// Decodes the output of [`encode_versioned`].
 ///
 /// # Errors
-/// [`DecodeError`], which names an unknown format number.
+/// [`DecodeError`] if the input is malformed or has a different format number.
 pub fn decode_versioned<T: DeserializeOwned>(
     what: &'static str,
     format: u8,
@@ -176,7 +179,7 @@ mod tests {
         let edges = [SMALL_BYTES_MAX, MEDIUM_BYTES_MAX, LARGE_BYTES_MAX];
         let around = edges.into_iter().flat_map(|edge| [edge - 10, edge, edge + 1]);
         for len in around.chain([1, 1 << 20]) {
-            // Zeros are encoded in a byte each, and claim the eight or sixteen of their type.
+            // Each zero encodes to one byte but counts as 8 or 16 bytes against the limit.
             let (narrow, wide) = (vec![0_u64; len], vec![0_u128; len]);
             assert_eq!(decode::<Vec<u64>>("list", &encode(&narrow)), Ok(narrow), "{len}");
             assert_eq!(decode::<Vec<u128>>("list", &encode(&wide)), Ok(wide), "{len}");

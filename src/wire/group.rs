@@ -1,5 +1,7 @@
-//! What the members of a partition's group ask each other, inside the requests of [`messages`](crate::wire::messages), and what a
-//! leader proposes. The order of the variants is on the wire: append only.
+//! RPCs between the members of a partition's Raft group, carried inside
+//! [`messages`](crate::wire::messages) requests, and leader proposals.
+//!
+//! Variant order is part of the wire format, so only append new variants.
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
@@ -23,79 +25,78 @@ const ANSWER_FORMAT: u8 = 1;
 const PROPOSAL_FORMAT: u8 = 1;
 const ENTRY_FORMAT: u8 = 3;
 
-/// A request of one member to another.
+/// A request from one group member to another.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum GroupRequest {
-    /// From the leader: entries to append, or none to show that it leads.
+    /// From the leader: append entries. An empty list acts as a heartbeat.
     Append {
-        /// By which it leads.
+        /// The leader's vote.
         vote: StoredVote,
-        /// The entry before the first.
+        /// The log ID immediately before `entries`.
         previous: Option<StoredLogId>,
-        /// They.
         entries: Vec<StoredEntry>,
-        /// How far entries are agreed on.
+        /// The last committed entry.
         committed: Option<StoredLogId>,
     },
-    /// From a candidate: vote for it.
+    /// From a candidate: requests a vote.
     Vote {
-        /// The vote that it asks for.
+        /// The requested vote.
         vote: StoredVote,
-        /// Its last entry.
+        /// The candidate's last log ID.
         last: Option<StoredLogId>,
     },
-    /// To the leader: how far must be applied for a read that begins now to see all that was answered before?
+    /// To the leader: requests the index that must be applied for a read to observe all previously
+    /// acknowledged writes.
     ReadIndex,
-    /// To the leader: make the write of a client, as [`crate::wire::requests`] encodes it.
+    /// To the leader: execute a client write, encoded by [`crate::wire::requests`].
     Execute(Bytes),
-    /// From the leader: it gives up the group, and nobody is bound to it any more. `next` should lead.
+    /// From the leader: it is stepping down and releases its lease, so that `next` can take over.
     Yield {
-        /// In which it has led.
+        /// The epoch that is ending.
         epoch: Epoch,
-        /// Who should stand for election.
+        /// The node that should start an election.
         next: NodeId,
     },
-    /// From the leader: a part of the partition as it is there, for a member that is too far behind for entries.
+    /// From the leader: a snapshot chunk, for a member that is too far behind to catch up from the
+    /// log.
     Snapshot {
-        /// Which snapshot.
         id: SnapshotId,
-        /// A chunk of it; empty to ask which one is due.
+        /// The encoded chunk, or empty to query the next expected chunk number.
         chunk: Bytes,
     },
-    /// From the leader: all chunks are there; put them into the place of what the partition has.
+    /// From the leader: all chunks have been sent, so install the snapshot.
     Install {
-        /// Which snapshot.
         id: SnapshotId,
-        /// By which the sender leads.
+        /// The leader's vote.
         vote: StoredVote,
-        /// How far the group is with it.
+        /// The last applied entry and the membership in the snapshot.
         applied: StoredApplied,
         /// Version vector of the snapshot.
         vector: VersionVector,
     },
-    /// To the leader of the region's group: change what a node is for.
-    ChangeNode {
-        /// Which.
-        node: NodeId,
-        /// To what.
-        change: NodeChange,
-    },
-    /// To the leader of the region's group: who are the members of the region?
+    /// To the leader of the region's group: change a node's role.
+    ChangeNode { node: NodeId, change: NodeChange },
+    /// To the leader of the region's group: requests the region's members.
     Members,
-    /// To any node, of no partition: the links that operators have paused and resumed, as far as the sender knows.
+    /// To any node, independent of partitions: the sender's view of the links that operators have
+    /// paused and resumed.
     Pauses(Vec<(RegionId, LinkPause)>),
-    /// From the leader of several partitions, of none of them alone: what each group has agreed on, of entries that the member has.
+    /// From a node that leads several partitions: the commit position of each group, limited to
+    /// entries that the receiver has.
     Committed(Vec<CommittedUpto>),
-    /// To the leader: the region hands over the home of a namespace. When all has ended that you have begun as the home of any, what
-    /// does the partition have, which the new home must have?
+    /// To the leader, during a home region handover: wait for all operations started as the home
+    /// region of any namespace, then return the version vector that the new home region must reach.
     DrainHome,
-    /// To the leader: the asker has entries of which it has not heard whether they are agreed on. Tell everybody again how far they are.
+    /// To the leader: rebroadcast the commit position, because the sender has entries whose commit
+    /// status is unknown.
     TellAgain,
-    /// To any node, of no partition: who is in the groups of these partitions, as far as you lead them?
+    /// To any node, independent of partitions: requests the membership of each listed group that
+    /// the receiver leads.
     Groups(PartitionSet),
-    /// To any node, of no partition: how are you?
+    /// To any node, independent of partitions: requests the node's health.
     Health,
-    /// To any node, of no partition: what is the highest stamp of an own commit that you have?
+    /// To any node, independent of partitions: requests the highest timestamp among the local
+    /// region's commits on that node.
     OwnThrough,
     /// From a restarted node to any node: report the Raft state of these partitions.
     Survey(PartitionSet),
@@ -134,120 +135,122 @@ pub enum SalvageProgress {
     },
 }
 
-/// A group as its leader has it.
+/// A leader's view of its group.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LedGroup {
-    /// Whose group.
     pub partition: PartitionId,
-    /// By which the one who answers leads it.
+    /// The responding leader's vote.
     pub vote: StoredVote,
-    /// Who is in it. Who is to come or has left is among the nodes, too, as long as that is not agreed on.
+    /// The membership. Includes joining and departing nodes until the change is committed.
     pub members: StoredMembers,
 }
 
 impl LedGroup {
-    /// Whether a member is in it.
+    /// Returns whether `member` belongs to the group.
     #[must_use]
     pub fn has(&self, member: MemberId) -> bool {
         self.members.nodes.contains_key(&RaftNodeId::from(member))
     }
 }
 
-/// How far a group has agreed, as its leader tells a member that has so much.
+/// A group's commit position, sent by the leader to a member that has the entries up to that
+/// position.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CommittedUpto {
-    /// Whose group.
     pub partition: PartitionId,
-    /// By which the sender leads.
+    /// The leader's vote.
     pub vote: StoredVote,
-    /// The last entry that was agreed on.
+    /// The last committed entry.
     pub upto: StoredLogId,
 }
 
-/// What the leader hears of its entries.
+/// The result of an append request.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Appended {
-    /// All are durable.
+    /// All entries are durable.
     All,
-    /// Up to this one.
+    /// Only the entries up to this log ID were appended.
     Upto(Option<StoredLogId>),
-    /// The entry before them is not there.
+    /// The follower does not have the preceding entry.
     Conflict,
-    /// Somebody else has a later vote.
+    /// The follower has seen a higher vote.
     HigherVote(StoredVote),
 }
 
-/// The answer to a [`GroupRequest`].
+/// The response to a [`GroupRequest`].
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum GroupAnswer {
-    /// To `Append`.
+    /// Response to `Append`.
     Appended(Appended),
-    /// To `Vote`.
+    /// Response to `Vote`.
     Voted {
-        /// The latest vote of the one who answers.
+        /// The voter's current vote.
         vote: StoredVote,
-        /// Whether it is what was asked for.
         is_granted: bool,
-        /// Its last entry.
+        /// The voter's last log ID.
         last: Option<StoredLogId>,
-        /// Who answers.
         voter: MemberId,
-        /// It has promised that no later leader gives a stamp up to this one.
+        /// The voter's closed timestamp floor. Later leaders must only assign timestamps above it.
         floor: Hlc,
     },
-    /// To `ReadIndex`.
+    /// Response to `ReadIndex`.
     ReadAt(RaftIndex),
-    /// To `Execute`, as [`crate::wire::requests`] encodes it.
+    /// Response to `Execute`, encoded by [`crate::wire::requests`].
     Executed(Bytes),
-    /// To `ReadIndex`, `DrainHome`, `ChangeNode` and `Members`: the one who was asked does not lead. Nothing was done.
+    /// Response to `ReadIndex`, `DrainHome`, `ChangeNode` or `Members` from a node that is not the
+    /// leader. Nothing was changed.
     NotLeader(Option<NodeId>),
-    /// To `Yield`.
+    /// Response to `Yield`.
     Freed,
-    /// To `Snapshot`: the number of the chunk that is due; none when all are there.
+    /// Response to `Snapshot`: the next expected chunk number, or `None` once all chunks have
+    /// arrived.
     SnapshotDue(Option<u32>),
-    /// To `Install`: it is in its place. The latest vote of the one who answers.
+    /// Response to `Install` once the snapshot is installed. Carries the responder's current vote.
     Installed(StoredVote),
-    /// To `ChangeNode`.
+    /// Response to `ChangeNode`.
     NodeChanged(Result<(), ChangeNodeError>),
-    /// To `Members`.
+    /// Response to `Members`.
     Members(Members),
-    /// To `Pauses`: what is known with what was told.
+    /// Response to `Pauses`: the responder's view, merged with the request.
     Pauses(Vec<(RegionId, LinkPause)>),
-    /// To `Committed`: the groups that have not taken it, since they do not run, have a later leader or lack the entry.
+    /// Response to `Committed`: the groups that rejected the update because they are not running,
+    /// have a newer leader or are missing the entry.
     NotTaken(Vec<PartitionId>),
-    /// To `DrainHome`: what the partition has.
+    /// Response to `DrainHome`: the partition's version vector.
     HomeDrained(VersionVector),
-    /// To `TellAgain`: it is told.
+    /// Response to `TellAgain`.
     ToldAgain,
-    /// To `Groups`: those of them that the one who was asked leads for sure.
+    /// Response to `Groups`: the requested groups for which the responder's leadership is
+    /// confirmed.
     Groups(Vec<LedGroup>),
-    /// To `Health`.
+    /// Response to `Health`.
     Health(NodeHealth),
-    /// To `OwnThrough`.
+    /// Response to `OwnThrough`.
     OwnThrough(Hlc),
-    /// To any: the node has no groups yet, and has done nothing.
+    /// Response to any request while the node's groups have not started. Nothing was changed.
     Starting,
-    /// To `Survey`.
+    /// Response to `Survey`.
     Surveyed(NodeReport),
-    /// To `Salvage`.
+    /// Response to `Salvage`.
     Salvage(SalvageProgress),
 }
 
-/// What a leader proposes.
+/// The payload of a Raft entry proposed by a leader.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Proposal {
-    /// In which it was made: under another one it takes no effect.
+    /// The epoch in which the proposal was created. It has no effect in any other epoch.
     pub epoch: Epoch,
-    /// Of the process that has made it.
+    /// Boot ID of the proposing process.
     pub boot_id: u64,
-    /// Counts the proposals of that process in this partition.
+    /// Sequence number of the proposal, per process and partition.
     pub number: u64,
-    /// What to do, as [`encode_entry`] writes it; none of the entry with which a leader begins.
+    /// The entry, encoded by [`encode_entry`]. `None` for a new leader's initial proposal.
     pub entry: Option<Bytes>,
 }
 
 impl GroupRequest {
-    /// In whose name it speaks: that of a leader or a candidate, which must have sent it itself.
+    /// Returns the leader or candidate that the request claims to come from. It must match the
+    /// actual sender.
     #[must_use]
     pub fn speaker(&self) -> Option<RaftNodeId> {
         match self {
@@ -255,7 +258,7 @@ impl GroupRequest {
                 Some(vote.leader)
             }
             Self::Yield { epoch, .. } => Some(epoch.leader.into()),
-            // Each group that it names is looked at by itself.
+            // The sender of `Committed` is checked separately for each group.
             Self::Committed(_)
             | Self::ReadIndex
             | Self::Execute(_)
@@ -273,59 +276,56 @@ impl GroupRequest {
         }
     }
 
-    /// The bytes.
     #[must_use]
     pub fn encode(&self) -> Bytes {
         codec::encode_versioned(REQUEST_FORMAT, self).into()
     }
 
-    /// Reads what [`Self::encode`] wrote.
+    /// Decodes the output of [`Self::encode`].
     ///
     /// # Errors
-    /// [`DecodeError`].
+    /// [`DecodeError`] if the input is malformed.
     pub fn decode(bytes: &[u8]) -> Result<Self, DecodeError> {
         codec::decode_versioned("a group request", REQUEST_FORMAT, bytes)
     }
 }
 
 impl GroupAnswer {
-    /// The bytes.
     #[must_use]
     pub fn encode(&self) -> Bytes {
         codec::encode_versioned(ANSWER_FORMAT, self).into()
     }
 
-    /// Reads what [`Self::encode`] wrote.
+    /// Decodes the output of [`Self::encode`].
     ///
     /// # Errors
-    /// [`DecodeError`].
+    /// [`DecodeError`] if the input is malformed.
     pub fn decode(bytes: &[u8]) -> Result<Self, DecodeError> {
         codec::decode_versioned("a group response", ANSWER_FORMAT, bytes)
     }
 }
 
 impl Proposal {
-    /// The bytes.
     #[must_use]
     pub fn encode(&self) -> Bytes {
         codec::encode_versioned(PROPOSAL_FORMAT, self).into()
     }
 
-    /// Reads what [`Self::encode`] wrote.
+    /// Decodes the output of [`Self::encode`].
     ///
     /// # Errors
-    /// [`DecodeError`].
+    /// [`DecodeError`] if the input is malformed.
     pub fn decode(bytes: &[u8]) -> Result<Self, DecodeError> {
         codec::decode_versioned("a proposal", PROPOSAL_FORMAT, bytes)
     }
 }
 
-/// What the nodes of a region agree on, as they store and send it.
+/// Encodes an entry for storage and replication within a region.
 pub fn encode_entry(entry: &Entry) -> Vec<u8> {
     codec::encode_versioned(ENTRY_FORMAT, entry)
 }
 
-/// Reads what [`encode_entry`] wrote.
+/// Decodes the output of [`encode_entry`].
 pub fn decode_entry(bytes: &[u8]) -> Result<Entry, DecodeError> {
     codec::decode_versioned("an entry", ENTRY_FORMAT, bytes)
 }

@@ -1,4 +1,4 @@
-//! Round trips of what members of a group send each other.
+//! Round-trip tests for messages between Raft group members.
 
 use super::*;
 use crate::model::agreement::NodeRole;

@@ -1,4 +1,5 @@
-//! What the nodes of one region tell each other at intervals: that they live, and what they promise to whoever does.
+//! Heartbeats between the nodes of a region, used for failure detection, leader leases and closed
+//! timestamps.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -9,42 +10,43 @@ use crate::model::hlc::{Hlc, WallTime};
 use crate::model::ids::PartitionId;
 use crate::model::raft::Term;
 
-/// Names a heartbeat among those of its connection; counts from 1.
+/// Sequence number of a heartbeat within its connection, starting at 1.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Serialize, Deserialize)]
 pub struct HeartbeatNumber(pub u64);
 
 impl HeartbeatNumber {
-    /// The number after this one.
     #[must_use]
     pub fn next(self) -> Self {
         Self(self.0 + 1)
     }
 }
 
-/// That a node lives, and what it leads.
+/// Reports that a node is alive and lists the partitions that it leads.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct NodeHeartbeat {
-    /// Acknowledged by it.
+    /// Echoed in the acknowledgment.
     pub number: HeartbeatNumber,
     /// The sender's physical time.
     pub clock: WallTime,
-    /// The stamp that the sender would like to promise to other regions, in the partitions that it leads.
+    /// The closed timestamp that the sender intends to announce to other regions for the partitions
+    /// it leads.
     pub through: Hlc,
-    /// The partitions that the sender leads, hearing a majority, and does not give up, each with the term.
+    /// The partitions, with their terms, in which the sender is the leader, can reach a majority
+    /// and is not stepping down.
     pub leads: BTreeMap<PartitionId, Term>,
-    /// The members of the region that the sender knows and hears. It suspects all others.
+    /// The known region members that the sender can reach. It suspects all other members.
     pub trusts: BTreeSet<MemberId>,
 }
 
-/// The answer to a heartbeat. It counts from the moment at which the heartbeat was sent, since that is the only one that its
-/// sender knows for sure to lie before the promise.
+/// The response to a heartbeat, which grants a lease. The lease is measured from when the heartbeat
+/// was sent, the only time that the sender can be sure precedes the grant.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Acknowledgement {
-    /// Of this heartbeat.
+    /// The heartbeat being acknowledged.
     pub number: HeartbeatNumber,
-    /// In the partitions that the heartbeat names, but for `except`, its sender has what it asked for: the acknowledger votes
-    /// for nobody else for a while, and gives no stamp up to this one, which is on its disk.
+    /// The responder's durable timestamp floor. In the heartbeat's partitions other than `except`,
+    /// the responder assigns only higher timestamps and votes for no other node during the lease.
     pub through: Hlc,
-    /// Partitions of which nothing is promised: somebody else has the acknowledger's vote.
+    /// Partitions for which no lease is granted, because the responder has voted for another node.
     pub except: BTreeSet<PartitionId>,
 }

@@ -1,4 +1,4 @@
-//! Bytes as text: two hexadecimal digits for each, in lower case.
+//! Lowercase hexadecimal encoding.
 
 use std::fmt::Write as _;
 
@@ -10,7 +10,8 @@ pub fn encode(bytes: &[u8]) -> String {
     text
 }
 
-/// Reads what [`encode`] wrote; none for any other text. Unlike `from_str_radix` it takes no sign, no capitals, and no digit alone.
+/// Decodes the output of [`encode`], or returns `None` for any other text. Unlike `from_str_radix`,
+/// rejects signs, uppercase digits and odd lengths.
 pub fn decode(text: &str) -> Option<Vec<u8>> {
     let digit = |byte: u8| match byte {
         b'0'..=b'9' => Some(byte - b'0'),

@@ -1,4 +1,4 @@
-//! Remembered outcomes and how many there are, as stored. Each starts with a format number of its own.
+//! Storage encoding of idempotency records and their tallies. Each has its own format number.
 
 use crate::model::idempotency::{IdempotencyTally, Remembered};
 use crate::wire::codec::{self, DecodeError};
@@ -6,30 +6,30 @@ use crate::wire::codec::{self, DecodeError};
 const OUTCOME_FORMAT: u8 = 2;
 const TALLY_FORMAT: u8 = 1;
 
-/// The bytes of a remembered outcome.
+/// Encodes an idempotency record.
 #[must_use]
 pub fn encode_remembered(remembered: &Remembered) -> Vec<u8> {
     codec::encode_versioned(OUTCOME_FORMAT, remembered)
 }
 
-/// Reads what [`encode_remembered`] wrote.
+/// Decodes the output of [`encode_remembered`].
 ///
 /// # Errors
-/// [`DecodeError`].
+/// [`DecodeError`] if the input is malformed.
 pub fn decode_remembered(bytes: &[u8]) -> Result<Remembered, DecodeError> {
     codec::decode_versioned("an idempotency record", OUTCOME_FORMAT, bytes)
 }
 
-/// The bytes of how much a partition remembers.
+/// Encodes the count and total size of a partition's idempotency records.
 #[must_use]
 pub fn encode_tally(tally: IdempotencyTally) -> Vec<u8> {
     codec::encode_versioned(TALLY_FORMAT, &(tally.records, tally.bytes))
 }
 
-/// Reads what [`encode_tally`] wrote.
+/// Decodes the output of [`encode_tally`].
 ///
 /// # Errors
-/// [`DecodeError`].
+/// [`DecodeError`] if the input is malformed.
 pub fn decode_tally(bytes: &[u8]) -> Result<IdempotencyTally, DecodeError> {
     let (records, bytes) = codec::decode_versioned("an idempotency tally", TALLY_FORMAT, bytes)?;
     Ok(IdempotencyTally { records, bytes })

@@ -1,24 +1,26 @@
-//! Manifests: chunks that name others, for objects that have more of them than fit into a row.
+//! Manifests are chunks that list other chunks. They are used for objects with more chunks than fit
+//! in a row.
 //!
-//! The bytes of a chunk tell whether it is one, wherever it comes from: what clients send is cut so that no chunk of it begins like that.
+//! A manifest is identified by its magic prefix alone. Client data is split so that no data chunk
+//! starts with that prefix.
 
 use bytes::Bytes;
 
 use crate::model::limits;
 use crate::model::object::{ChunkId, ChunkRef};
 
-/// What a manifest begins with. The last byte is its format.
+/// The magic prefix of a manifest. The last byte is the format version.
 const MARK: [u8; 16] = *b"\0atoll-manifest\x01";
-/// The hash of a chunk, and its length.
+/// Size of one entry: a chunk ID and the chunk's length.
 const ENTRY_BYTES: usize = ChunkId::BYTES + 4;
 
-/// Whether bytes begin as a manifest does. Without the first of them they do not.
+/// Returns whether `bytes` starts with the manifest prefix. If it does, `bytes[1..]` does not.
 #[must_use]
 pub fn begins_as_manifest(bytes: &[u8]) -> bool {
     bytes.starts_with(&MARK)
 }
 
-/// The bytes of a manifest.
+/// Encodes a manifest that lists `chunks`.
 #[must_use]
 pub fn encode(chunks: &[ChunkRef]) -> Bytes {
     let mut bytes = Vec::with_capacity(MARK.len() + chunks.len() * ENTRY_BYTES);
@@ -30,7 +32,7 @@ pub fn encode(chunks: &[ChunkRef]) -> Bytes {
     bytes.into()
 }
 
-/// The chunks that a manifest names, in order; none if the bytes are no manifest.
+/// Returns the chunks listed in a manifest, in order, or `None` if `bytes` is not a manifest.
 #[must_use]
 pub fn decode(bytes: &[u8]) -> Option<Vec<ChunkRef>> {
     let (entries, rest) = bytes.strip_prefix(&MARK)?.as_chunks::<ENTRY_BYTES>();

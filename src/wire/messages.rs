@@ -1,5 +1,7 @@
-//! What nodes send each other, in their region and to others: one message is one frame. The tables in docs/internals.md say for
-//! each its source, target, meaning and what must be durable before it is sent. The order of the variants is on the wire: append only.
+//! Messages between nodes, within and across regions. Each message is one frame.
+//!
+//! The tables in docs/internals.md list each message's sender, receiver, meaning and durability
+//! requirements. Variant order is part of the wire format, so only append new variants.
 
 use std::sync::Arc;
 
@@ -21,46 +23,49 @@ use crate::wire::codec::{self, DecodeError};
 use crate::wire::heartbeat::{Acknowledgement, NodeHeartbeat};
 use crate::wire::snapshot::SnapshotId;
 
-/// The newest protocol that this version speaks.
+/// The newest supported protocol version.
 pub const PROTOCOL_VERSION: u16 = 10;
-/// The oldest that it speaks: what is newer is not sent to a node that speaks no other.
+/// The oldest supported protocol version. A peer is never sent messages that are newer than the
+/// version it supports.
 pub const PROTOCOL_VERSION_MIN: u16 = 10;
-/// A commit, named by its partition and last change, and the spans of traces that it has ended.
+/// A commit, identified by its partition and last dot, with the trace contexts of the requests that
+/// it completed.
 pub type TracedCommit = (PartitionId, Dot, Vec<TraceContext>);
 
 const FRAME_FORMAT: u8 = 2;
 
-/// What one request or answer takes in a frame beside its bytes, at most: three numbers of up to 9 bytes, a partition and
-/// the tag of a result.
+/// Maximum framing overhead per request or response: three integers of up to 9 bytes, a partition
+/// ID and a result tag.
 pub const ENVELOPE_BYTES_MAX: usize = 32;
 
-/// Who a node says it is, when a connection begins. The certificate must say the same.
+/// The identity and capabilities that a node announces on a new connection. The identity must match
+/// its certificate.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Introduction {
-    /// The oldest protocol it speaks.
+    /// The oldest supported protocol version.
     pub protocol_min: u16,
-    /// The newest protocol it speaks.
+    /// The newest supported protocol version.
     pub protocol_max: u16,
-    /// Its software version, for people.
+    /// The software version, for display only.
     pub software: String,
-    /// Its cluster.
     pub cluster: ClusterName,
-    /// Its region.
     pub region: RegionId,
-    /// Its node.
     pub node: NodeId,
-    /// The partitions of its cluster.
+    /// The cluster's partition count.
     pub partitions: PartitionCount,
-    /// That of its data folder: node and incarnation are the member that the groups of its region know.
+    /// The incarnation of the node's data directory. Together with `node`, it identifies the Raft
+    /// member.
     pub incarnation: Incarnation,
-    /// Drawn when its process started: connections to another boot of it lead nowhere.
+    /// Random ID chosen at process start. Connections to the same node with another boot ID are
+    /// stale.
     pub boot_id: u64,
-    /// What its `auth.key` is recognised by; none where it has none. Who has another one does not know the same keys of clients.
+    /// Fingerprint of the node's `auth.key`, if it has one. Nodes with different keys do not accept
+    /// the same access keys.
     pub auth_key: Option<[u8; 32]>,
 }
 
 impl Introduction {
-    /// Who it is to the groups of its region.
+    /// Returns the node's identity in its region's Raft groups.
     #[must_use]
     pub fn member(&self) -> MemberId {
         MemberId {
@@ -70,78 +75,77 @@ impl Introduction {
     }
 }
 
-/// Names a request among those of the node that asks, as long as its process lives; counts from 0.
+/// Identifies a request within the lifetime of the calling process. Starts at 0.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Serialize, Deserialize)]
 pub struct CallId(pub u64);
 
 impl CallId {
-    /// The id after this one.
     #[must_use]
     pub fn next(self) -> Self {
         Self(self.0 + 1)
     }
 }
 
-/// A short request, about a partition.
+/// A short RPC addressed to a partition.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CallRequest {
-    /// Answered by it.
+    /// Echoed in the response.
     pub id: CallId,
-    /// Which.
     pub partition: PartitionId,
     /// How long the sender waits, in milliseconds.
     pub timeout_ms: u32,
-    /// What is asked; opaque here.
+    /// The opaque request payload.
     pub body: Bytes,
 }
 
-/// The answer to a [`CallRequest`].
+/// The response to a [`CallRequest`].
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CallAnswer {
-    /// To this request.
+    /// The ID of the request.
     pub id: CallId,
-    /// What is answered, opaque here; or why there is no answer, for people.
+    /// The opaque response payload, or a human-readable error.
     pub result: Result<Bytes, String>,
 }
 
-/// A partition's vector.
+/// A partition and its version vector.
 pub type PartitionVector = (PartitionId, VersionVector);
 
-/// A moment by the clock of a process, which only that process understands.
+/// A reading of a process-local clock, meaningful only to that process.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Ping {
-    /// Drawn at its start: ticks of another boot mean nothing.
+    /// Identifies the process. Ticks from different boots are not comparable.
     pub boot_id: u64,
-    /// Microseconds since its start.
+    /// Microseconds since the process started.
     pub tick: u64,
 }
 
-/// Why a receiver wants a partition again.
+/// The reason a receiver requests retransmission of a partition's commits.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum RewindReason {
-    /// Its queue of commits that wait for others is full.
+    /// The receiver's queue of commits waiting for dependencies is full.
     Full,
-    /// A stamp is too far in the future: the link is quarantined until that is no longer so.
+    /// A timestamp is too far in the future. The link is quarantined while that remains true.
     Clock,
-    /// Its disk is full or its store failed.
+    /// The receiver's disk is full or its store failed.
     Storage,
-    /// An entry cannot be applied: this partition's lane stops.
+    /// An entry cannot be applied, so the partition's lane stops.
     Poison,
-    /// Another node of its region leads the partition, or none: it is sent there once that node has told so.
+    /// The receiver does not lead the partition. Shipping resumes once a node in its region
+    /// announces leadership.
     NotLeader,
 }
 
-/// Commits of some partitions, encoded as in the log.
+/// Commits from one or more partitions, in their log encoding.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, Default)]
 pub struct Commits {
-    /// In log order inside each partition.
+    /// Each partition's commits, in log order.
     pub parts: Vec<(PartitionId, Vec<Bytes>)>,
 }
 
-/// [`Commits`], compressed or not.
+/// Optionally compressed [`Commits`].
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Batch {
-    /// As they are.
+    /// Uncompressed.
     Plain(Commits),
     /// Encoded, then compressed by Zstandard.
     Zstd {
@@ -153,7 +157,7 @@ pub enum Batch {
 }
 
 impl Batch {
-    /// Bytes before compression; none of what is not compressed.
+    /// Returns the size before compression, or `None` for an uncompressed batch.
     #[must_use]
     pub fn plain_bytes(&self) -> Option<u32> {
         match self {
@@ -163,168 +167,172 @@ impl Batch {
     }
 }
 
-/// What a node tells those of other regions at intervals.
+/// The periodic message that a node sends to nodes in other regions.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Heartbeat {
     /// The sender's physical time.
     pub sent_at: WallTime,
-    /// What it has durably applied: vectors that changed since the last heartbeat on this connection.
+    /// The sender's durably applied version vectors that changed since the last heartbeat on this
+    /// connection.
     pub vectors: Vec<PartitionVector>,
-    /// The clock promise: in what the sender leads, later commits of its region have greater stamps, but for `busy`.
+    /// The closed timestamp. In the partitions that the sender leads, except for `busy`, all future
+    /// commits from its region have greater timestamps.
     pub through: Hlc,
-    /// Partitions of which nothing is promised: commits of the sender are on their way to its disk, or a later leader
-    /// could still give lower stamps.
+    /// Partitions that the closed timestamp does not cover, because commits are still being written
+    /// or a future leader could assign lower timestamps.
     pub busy: Vec<PartitionId>,
-    /// The sender's own time, to be sent back.
+    /// The sender's clock reading, for the receiver to echo.
     pub own: Ping,
-    /// The last that the sender has heard from the receiver; none yet.
+    /// The last ping that the sender received from this peer, if any.
     pub heard: Option<Ping>,
-    /// What the sender leads in its region, for which alone it can promise; none when it is what it has told last on this
-    /// connection. Always told first.
+    /// The partitions that the sender leads, which are the only ones it can close timestamps for.
+    /// Always set in a connection's first heartbeat, and `None` if unchanged.
     pub leads: Option<Leads>,
     /// The incarnation of a single-node region, once it is confirmed. A multi-node region sends
     /// `None`, because the terms in `leads` contain its incarnations.
     pub name: Option<Incarnation>,
 }
 
-/// A receiver wants a partition again, from a vector on.
+/// A receiver's request to resend a partition's commits after a version vector.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Rewind {
-    /// Which.
     pub partition: PartitionId,
-    /// What is durably applied of it.
+    /// The receiver's durably applied version vector.
     pub vector: VersionVector,
-    /// Why.
     pub reason: RewindReason,
-    /// For people.
+    /// Human-readable details.
     pub detail: String,
 }
 
-/// What a node says of its region.
+/// A node's report of the changes that its region has applied.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AppliedThere {
-    /// What was durably applied when it was sent, in what the sender leads. Partitions without changes are left out.
+    /// The durably applied version vectors of the partitions that the sender leads, as of sending.
+    /// Omits partitions without changes.
     pub vectors: Vec<PartitionVector>,
-    /// What the sender leads of what was asked for: it answers for nothing else.
+    /// The requested partitions that the sender leads. The report covers no other partitions.
     pub leads: Leads,
-    /// What it would lead if its region had it: it does not have what others had when it began (decision 0027).
+    /// Partitions that the sender would lead but that have not completed their initial resync
+    /// (decision 0027).
     pub missing: PartitionSet,
 }
 
-/// One message.
+/// A message of the peer protocol.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Message {
-    /// First on the control stream, from the dialler.
+    /// The dialing node's first message on the control stream.
     Hello(Introduction),
-    /// The answer.
+    /// Response to `Hello`.
     Welcome(Introduction),
-    /// On a stream for short requests: whatever waited.
+    /// A batch of queued requests on a stream for short RPCs.
     Requests(Vec<CallRequest>),
-    /// On the same stream, back: whatever was ready, in any order.
+    /// A batch of responses on the same stream as their requests, in any order.
     Answers(Vec<CallAnswer>),
-    /// First and only on a request stream: what the receiver shall answer for a client or an operator
-    /// ([`requests`](crate::wire::requests)); opaque here.
+    /// An opaque request on behalf of a client or an operator (see
+    /// [`requests`](crate::wire::requests)). Sent on its own request stream.
     Question(Bytes),
-    /// An answer on a request stream: some of its bytes, opaque here.
+    /// An opaque part of the response on a request stream.
     AnswerPart(Bytes),
-    /// The end of such an answer: that was all of it; or why there is none, for people.
+    /// Ends the response on a request stream, with success or a human-readable error.
     AnswerEnd(Result<(), String>),
-    /// In a region, on the control stream, at intervals.
+    /// Periodic heartbeat on the control stream within a region.
     NodeHeartbeat(Arc<NodeHeartbeat>),
-    /// In a region, on the control stream, back.
+    /// Response to `NodeHeartbeat`, on the control stream.
     AcknowledgeHeartbeat(Acknowledgement),
-    /// In a region, first and only on a request stream: do you have a bootstrap record? To the first node of the region by name "no" is
-    /// a promise.
+    /// Requests the bootstrap record of a node in the same region. Sent on its own request stream.
+    /// A negative response to the region's first node, by name, is binding.
     AskBootstrap,
-    /// The answer.
+    /// The bootstrap state returned for a bootstrap record request.
     Bootstrap(BootstrapAnswer),
-    /// To another region, on the control stream, at intervals.
+    /// Periodic heartbeat on the control stream between regions.
     Heartbeat(Heartbeat),
-    /// First on a lane.
+    /// The first message on a lane.
     OpenLane {
-        /// Which of them.
+        /// The lane number.
         lane: u8,
     },
-    /// On a lane: commits of the sender's region.
+    /// Commits from the sender's region, sent on a lane.
     Batch(Batch),
-    /// On a lane, back: durably applied up to these vectors. Also the first on the control stream, back, with those of every partition
-    /// that has applied something.
+    /// The receiver's durably applied version vectors, returned on a lane. Also the first reply on
+    /// the control stream, where it covers every partition with applied changes.
     Acknowledge(Vec<PartitionVector>),
-    /// On a lane, back: send this partition again from its vector on.
+    /// A retransmission request, returned on a lane.
     Rewind(Rewind),
-    /// First and only on a request stream: commits that the asker misses.
+    /// Requests commits that the sender is missing. Sent on its own request stream.
     Fetch {
-        /// Of this partition.
         partition: PartitionId,
-        /// Of this replica, which may be any.
+        /// The origin of the commits, which may be any replica.
         replica: ReplicaId,
-        /// From here.
+        /// The first requested sequence number.
         first_seq: Seq,
-        /// To here.
+        /// The last requested sequence number, inclusive.
         last_seq: Seq,
     },
-    /// The answer, before the stream ends: as far as the log has them, then [`Message::FetchEnd`].
+    /// Response to `Fetch`: the requested commits that are still in the log, followed by
+    /// [`Message::FetchEnd`].
     Fetched(Batch),
     /// No more commits follow.
     FetchEnd {
-        /// Whether the log had everything that was asked for.
+        /// Whether the log had all requested commits.
         complete: bool,
     },
-    /// First and only on a request stream: what have you durably applied?
+    /// Requests the receiver's durably applied version vectors. Sent on its own request stream.
     AskVectors {
-        /// Of these partitions; of all, if none is named.
+        /// The partitions to report. Empty means all partitions.
         partitions: Vec<PartitionId>,
     },
-    /// The answer.
+    /// Response to `AskVectors`.
     Vectors(AppliedThere),
-    /// On the control stream, right after a heartbeat that tells all vectors: the digests at these vectors.
+    /// The digests at the version vectors of the preceding heartbeat. Sent on the control stream
+    /// directly after a heartbeat that carries all vectors.
     Digests {
-        /// By partition, cut to 64 bits.
+        /// Each partition's digest, truncated to 64 bits.
         sums: Vec<(PartitionId, u64)>,
     },
-    /// On a lane, before the batch with these commits: requests that are followed have made them. Sent for nothing else.
+    /// Trace contexts for commits in the next batch on a lane. Sent only for commits from traced
+    /// requests.
     Traced(Vec<TracedCommit>),
-    /// First and only on a request stream: rows of a partition, as no log brings them. The parts of the answer are chunks of a snapshot
-    /// with rows, in order, until the last.
+    /// Requests a partition's rows when log shipping cannot supply them. Sent on its own request
+    /// stream. The response parts are the chunks of a row snapshot, in order.
     AskRows {
-        /// Which.
         partition: PartitionId,
-        /// What the answer is called, drawn by the asker.
+        /// The snapshot's ID, chosen by the requester.
         snapshot: SnapshotId,
-        /// Which of its rows.
+        /// Selects the rows to send.
         wanted: WantedRows,
     },
-    /// First and only on a request stream: where does the digest of a partition differ from this one?
+    /// Requests the differences between the receiver's digest of a partition and `sums`. Sent on
+    /// its own request stream.
     AskDigest {
-        /// Which.
         partition: PartitionId,
-        /// The sums of neighbouring leaves, cut to 64 bits; none of those that are not asked about.
+        /// Sums over groups of adjacent leaves, truncated to 64 bits. `None` skips a group.
         sums: Vec<Option<u64>>,
-        /// The asker has found other rows there. Whoever is asked may be the one who is wrong, and compares them, too.
+        /// Whether the requester has already found differing rows. The receiver may be the corrupt
+        /// side, so it runs a comparison too.
         has_differed: bool,
     },
-    /// The answer, unless there is none.
+    /// Successful response to `AskDigest`.
     Digest {
-        /// Which changes are in the rows.
+        /// The version vector at which the digest was taken.
         vector: VersionVector,
-        /// The leaves under the sums that differ, cut to 64 bits.
+        /// The leaves of the groups that differ, truncated to 64 bits.
         leaves: Vec<(LeafId, u64)>,
     },
-    /// Instead of the answer to a `Question`: the node has no partitions yet, and has done nothing.
+    /// Response to a `Question` while the node's partitions have not started. Nothing was changed.
     Starting,
 }
 
 impl Message {
-    /// The frame of this message.
+    /// Encodes the message as a frame.
     #[must_use]
     pub fn encode(&self) -> Bytes {
         codec::encode_versioned(FRAME_FORMAT, self).into()
     }
 
-    /// The message of a frame.
+    /// Decodes a frame.
     ///
     /// # Errors
-    /// [`DecodeError`].
+    /// [`DecodeError`] if the frame is malformed.
     pub fn decode(frame: &[u8]) -> Result<Self, DecodeError> {
         let message = codec::decode_versioned("a frame", FRAME_FORMAT, frame)?;
         match &message {
@@ -335,7 +343,7 @@ impl Message {
         }
     }
 
-    /// What it is, for errors.
+    /// Returns the message's name, for use in errors.
     #[must_use]
     pub fn name(&self) -> &'static str {
         match self {

@@ -1,10 +1,10 @@
-//! Frames that nobody should have sent, and their sizes. The bytes of all messages are pinned by the corpus of the fuzzer, which also
-//! damages them.
+//! Tests for invalid frames and frame sizes. The fuzzer's corpus pins the encoding of every
+//! message, and the fuzzer covers corrupted input.
 
 use super::*;
 use crate::model::limits;
 
-/// How many kinds of messages there are.
+/// Number of message variants.
 const VARIANTS: u8 = 26;
 
 fn introduction() -> Introduction {

@@ -1,9 +1,15 @@
-//! PURE: every byte that is persisted or sent. Versioned; the corpus of the fuzzer (`tests/fuzz`) pins it.
+//! PURE: the encodings of all persisted and transmitted data. Formats are versioned and pinned by
+//! the fuzz corpus (`tests/fuzz`).
 //!
-//! [`keys`]: typed storage keys, one file per key family. [`values`], [`raft`], [`bootstrap`], [`pauses`], [`chunks`]: what stands under them.
-//! [`manifest`]: chunks that name others. [`messages`], `batch`, [`heartbeat`]: what nodes send each other. [`group`], [`snapshot`]: what the members of a partition's group ask
-//! each other, and whole partitions. [`requests`]: what any node asks another for clients and operators. [`namespace`], [`access_key`],
-//! [`audit_head`]: the store's own records. [`codec`]: the one place that knows bincode. [`hex`]: bytes as text.
+//! - [`keys`]: typed storage keys, one module per key family.
+//! - [`values`], [`raft`], [`bootstrap`], [`pauses`], [`chunks`]: stored values.
+//! - [`manifest`]: chunks that list other chunks.
+//! - [`messages`], `batch`, [`heartbeat`]: messages between nodes.
+//! - [`group`], [`snapshot`]: Raft group RPCs and partition snapshots.
+//! - [`requests`]: requests between nodes on behalf of clients and operators.
+//! - [`namespace`], [`access_key`], [`audit_head`]: system records.
+//! - [`codec`]: the bincode wrapper.
+//! - [`hex`]: hexadecimal encoding.
 
 pub mod access_key;
 pub mod audit_head;

@@ -1,6 +1,8 @@
-//! How a namespace's configuration is stored: as JSON in registers of the system namespace, so that it replicates,
-//! converges and loses to the ledger like all data. Each [`Setting`] has a register of its own, so that two regions that
-//! change different ones at the same time do not undo each other's change.
+//! Storage format of namespace configurations: JSON in registers of the system namespace. Settings
+//! therefore replicate, converge and appear in the conflict log like any other data.
+//!
+//! Each [`Setting`] has its own register, so concurrent changes to different settings do not
+//! overwrite each other.
 
 use std::sync::Arc;
 
@@ -13,27 +15,26 @@ use crate::model::rate_limit::RateLimit;
 use crate::model::record::{RecordId, RecordType};
 use crate::wire::codec::DecodeError;
 
-/// What is changed on its own in a namespace's configuration.
+/// An independently updated part of a namespace's configuration.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Setting {
-    /// [`StoredHome`]: what only one region may change at a time.
+    /// The [`StoredHome`] settings, which only one region may change at a time.
     Home,
-    /// The conflict policy.
     ConflictPolicy,
-    /// The level of requests that name none.
+    /// The consistency level for requests that do not specify one.
     DefaultConsistency,
-    /// The most records.
+    /// Maximum number of records.
     QuotaRecords,
-    /// The most bytes.
+    /// Maximum number of bytes.
     QuotaBytes,
-    /// The bucket that it is.
+    /// The namespace's S3 bucket metadata.
     Bucket,
-    /// How often a tenant may ask.
+    /// A tenant's request rate limit.
     Limit,
 }
 
 impl Setting {
-    /// All, in the order of their numbers.
+    /// All settings, in discriminant order.
     pub const ALL: [Self; 7] = [
         Self::Home,
         Self::ConflictPolicy,
@@ -44,7 +45,8 @@ impl Setting {
         Self::Limit,
     ];
 
-    /// What follows the namespace's name in the record's key. No name has a colon.
+    /// Returns the suffix that follows the namespace name in the record key. Namespace names cannot
+    /// contain a colon.
     fn suffix(self) -> &'static str {
         match self {
             Self::Home => "",
@@ -74,25 +76,27 @@ pub enum StoredSetting {
     },
     /// [`Setting::QuotaRecords`].
     QuotaRecords {
-        /// None for no limit: there also then, which tells this from other settings.
+        /// `None` means unlimited. Serialized even then, because the field identifies the variant.
         #[serde(deserialize_with = "Option::deserialize")]
         quota_records: Option<u64>,
     },
     /// [`Setting::QuotaBytes`].
     QuotaBytes {
-        /// As above.
+        /// `None` means unlimited. Serialized even then, because the field identifies the variant.
         #[serde(deserialize_with = "Option::deserialize")]
         quota_bytes: Option<u64>,
     },
     /// [`Setting::Bucket`].
     Bucket {
-        /// None where it was deleted. As above.
+        /// `None` if the bucket was deleted. Serialized even then, because the field identifies the
+        /// variant.
         #[serde(deserialize_with = "Option::deserialize")]
         bucket: Option<Arc<Bucket>>,
     },
     /// [`Setting::Limit`].
     Limit {
-        /// As above.
+        /// `None` if no limit is set. Serialized even then, because the field identifies the
+        /// variant.
         #[serde(deserialize_with = "Option::deserialize")]
         limit: Option<RateLimit>,
     },
@@ -101,7 +105,7 @@ pub enum StoredSetting {
 }
 
 impl StoredSetting {
-    /// Which one it is.
+    /// Returns the setting that this value belongs to.
     #[must_use]
     pub fn setting(&self) -> Setting {
         match self {
@@ -125,44 +129,46 @@ pub fn name_claim_of(bucket: &Namespace) -> RecordId {
     RecordId::new(Namespace::system(), RecordType::Register, key)
 }
 
-/// The home of a namespace.
+/// A namespace's home region settings.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct StoredHome {
-    /// The home region. There also if it is none, which tells this from other settings.
+    /// Serialized even if `None`, because the field distinguishes this setting from the other
+    /// settings.
     #[serde(deserialize_with = "Option::deserialize")]
     pub home_region: Option<RegionId>,
-    /// [`HOME_WRITES`], or nothing.
+    /// [`HOME_WRITES`], or `None` for the default mode.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub mode: Option<String>,
-    /// The home takes over from another region.
+    /// Set if the home region is taking over from another region.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub takeover: Option<StoredTakeover>,
 }
 
-/// The mode in which all writes of a namespace are made by its home region.
+/// The mode in which the home region executes all writes to a namespace.
 pub const HOME_WRITES: &str = "home_writes";
 
-/// A home that takes over.
+/// A handover from one home region to another.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct StoredTakeover {
-    /// The home before.
+    /// The previous home region.
     pub from: RegionId,
-    /// What it had applied when it had stopped; none before.
+    /// The version vectors that the previous home region had applied when it stopped. `None` until
+    /// it has stopped.
     pub needs: Option<Vec<(PartitionId, Vec<StoredDot>)>>,
 }
 
-/// An entry of a vector.
+/// A version vector entry.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct StoredDot {
     /// The replica's region.
     pub region: RegionId,
     /// The replica's incarnation.
     pub incarnation: u32,
-    /// The highest contiguous seq.
+    /// The highest contiguous sequence number.
     pub seq: Seq,
 }
 
-/// The record of a setting.
+/// Returns the ID of the record that stores a setting.
 #[must_use]
 pub fn record_of(namespace: &Namespace, setting: Setting) -> RecordId {
     let key = format!("{namespace}{}", setting.suffix());
@@ -170,18 +176,18 @@ pub fn record_of(namespace: &Namespace, setting: Setting) -> RecordId {
     RecordId::new(Namespace::system(), RecordType::Register, key)
 }
 
-/// The namespace that a record configures; none if it is another record.
+/// Returns the namespace that `record` configures, or `None` if it is not a configuration record.
 #[must_use]
 pub fn namespace_of(record: &RecordId) -> Option<Namespace> {
     let is_configuration =
         record.namespace == Namespace::system() && record.record_type == RecordType::Register;
     let name = record.key.as_str().split(':').next().filter(|_| is_configuration);
-    // The store's own are not configured.
+    // System namespaces have no configuration.
     let namespace = Namespace::from_stored(name?).ok();
     namespace.filter(|namespace| !namespace.is_system())
 }
 
-/// The name of a policy.
+/// Returns the stored name of a conflict policy.
 #[must_use]
 pub fn policy_name(policy: ConflictPolicy) -> &'static str {
     match policy {
@@ -191,7 +197,7 @@ pub fn policy_name(policy: ConflictPolicy) -> &'static str {
     }
 }
 
-/// The policy of a name.
+/// Parses a conflict policy name.
 #[must_use]
 pub fn policy_of(name: &str) -> Option<ConflictPolicy> {
     [
@@ -203,16 +209,16 @@ pub fn policy_of(name: &str) -> Option<ConflictPolicy> {
     .find(|policy| policy_name(*policy) == name)
 }
 
-/// The bytes of a setting.
+/// Serializes a setting as JSON.
 #[must_use]
 pub fn encode(stored: &StoredSetting) -> Vec<u8> {
     serde_json::to_vec(stored).expect("plain fields always encode")
 }
 
-/// Reads what [`encode`] wrote.
+/// Decodes the output of [`encode`].
 ///
 /// # Errors
-/// [`DecodeError`].
+/// [`DecodeError`] if the input is malformed.
 pub fn decode(bytes: &[u8]) -> Result<StoredSetting, DecodeError> {
     serde_json::from_slice(bytes).map_err(|e| DecodeError::new("a namespace's configuration", e.to_string()))
 }

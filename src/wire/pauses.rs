@@ -1,4 +1,4 @@
-//! What stands under the keys of links that an operator has paused or resumed.
+//! Storage encoding of the link pause states that operators set.
 
 use crate::model::hlc::WallTime;
 use crate::model::ids::NodeId;
@@ -7,17 +7,18 @@ use crate::wire::codec::{self, DecodeError};
 
 const PAUSE_FORMAT: u8 = 1;
 
-/// The bytes of a decision.
 #[must_use]
 pub fn encode_pause(pause: &LinkPause) -> Vec<u8> {
     codec::encode_versioned(PAUSE_FORMAT, pause)
 }
 
-/// Reads what [`encode_pause`] wrote, in the store of a node. Before decisions had stamps nothing stood under the key, and the key
-/// was there only while the link was paused: such a pause counts as older than any other decision.
+/// Decodes the output of [`encode_pause`] from the store of node `own`.
+///
+/// Older versions stored an empty value while the link was paused. That value decodes as a pause
+/// that is older than any other update.
 ///
 /// # Errors
-/// [`DecodeError`].
+/// [`DecodeError`] if the input is malformed.
 pub fn decode_pause(own: NodeId, bytes: &[u8]) -> Result<LinkPause, DecodeError> {
     if bytes.is_empty() {
         let stamp = PauseStamp {

@@ -1,7 +1,7 @@
-//! What stands under the keys of the family `raft`: entries, votes, marks. Each starts with a format number of its own.
+//! Values in the `raft` family: entries, votes and markers. Each has its own format number.
 //!
-//! Types of our own, one to one with openraft's (`raft/stored.rs` turns one into the other): what is on disk must not
-//! change because a library does.
+//! The types mirror openraft's so that a library upgrade cannot change the on-disk format.
+//! `raft/stored.rs` converts between the two.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -21,159 +21,154 @@ const APPLIED_FORMAT: u8 = 1;
 const STAMP_FORMAT: u8 = 1;
 const DROPPED_FORMAT: u8 = 1;
 
-/// Names an entry: two with the same id are the same.
+/// Uniquely identifies a Raft log entry.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct StoredLogId {
-    /// The term in which it was proposed.
+    /// The term in which the entry was proposed.
     pub term: Term,
-    /// Who led then.
+    /// The leader that proposed the entry.
     pub leader: RaftNodeId,
-    /// Its place.
     pub index: RaftIndex,
 }
 
 impl StoredLogId {
-    /// An entry after it must have a place, on which whoever reads it counts.
+    /// Returns whether the index has a successor. Readers rely on being able to increment it.
     fn is_in_range(&self) -> bool {
         self.index < RaftIndex::END
     }
 
-    /// By which raft compares logs: whose last entry has the greater one has more.
+    /// Returns the key by which Raft compares logs. The log whose last entry ranks higher is more
+    /// up to date.
     #[must_use]
     pub fn rank(&self) -> (Term, RaftNodeId, RaftIndex) {
         (self.term, self.leader, self.index)
     }
 }
 
-/// For whom a node has voted, or whom it follows.
+/// The candidate that a node voted for, or the leader that it follows.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct StoredVote {
-    /// The term.
     pub term: Term,
-    /// Who is to lead in it.
+    /// The candidate or leader for this term.
     pub leader: RaftNodeId,
-    /// Whether a majority has voted so.
+    /// Whether a majority has granted the vote.
     pub is_committed: bool,
 }
 
-/// Who is in a group.
+/// The membership of a Raft group.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct StoredMembers {
-    /// Sets of voters; an agreement needs a majority of each. There are two while the group changes.
+    /// The voter sets. A commit needs a majority of each. Joint consensus uses two sets during a
+    /// membership change.
     pub voters: Vec<BTreeSet<RaftNodeId>>,
-    /// All members. Those that are in no set of voters only learn. The roles are those of the region's nodes in the group whose
-    /// membership that is, and the first one in all others.
+    /// All members. Members outside every voter set are learners. Roles are meaningful only in the
+    /// group that defines the region's membership; other groups use the default role.
     pub nodes: BTreeMap<RaftNodeId, NodeRole>,
 }
 
-/// What an entry carries. The order is that of the persisted numbers.
+/// The payload of a Raft entry. Variant order is part of the storage format.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum StoredPayload {
-    /// Nothing: a leader begins with it.
+    /// The no-op entry that a new leader appends.
     Blank,
-    /// What a leader has proposed, as [`Proposal`](crate::wire::group::Proposal) encodes it.
+    /// An encoded [`Proposal`](crate::wire::group::Proposal).
     Proposal(Bytes),
-    /// Who is in the group from here on.
+    /// A membership change.
     Members(StoredMembers),
 }
 
-/// An entry of a raft log.
+/// A Raft log entry.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct StoredEntry {
-    /// Its name.
     pub id: StoredLogId,
-    /// What it carries.
     pub payload: StoredPayload,
 }
 
-/// How far a group's entries are in the rows.
+/// A group's applied position and membership.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct StoredApplied {
-    /// The last one.
+    /// The last applied entry.
     pub last: Option<StoredLogId>,
-    /// The entry that the members come from.
+    /// The entry that set `members`.
     pub members_from: Option<StoredLogId>,
-    /// The members as of then.
+    /// The membership as of the last applied entry.
     pub members: StoredMembers,
 }
 
-/// What is left of the copy of a partition that a node has given up.
+/// The marker that remains after a node drops its replica of a partition.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct StoredDrop {
-    /// The last entry that any copy there has had. Others may have counted on it, so the node votes for nobody who has less.
+    /// The highest log ID that any replica on this node has held. It may have counted toward a
+    /// quorum, so the node does not vote for candidates that are behind it.
     pub last: Option<StoredLogId>,
-    /// Some of the copy may still be there: the rest has to go before anything is read.
+    /// Whether replica data may remain. It must be deleted before the partition is read.
     pub is_under_way: bool,
 }
 
-/// The bytes of an entry.
 #[must_use]
 pub fn encode_entry(entry: &StoredEntry) -> Vec<u8> {
     codec::encode_versioned(ENTRY_FORMAT, entry)
 }
 
-/// Reads what [`encode_entry`] wrote.
+/// Decodes the output of [`encode_entry`].
 ///
 /// # Errors
-/// [`DecodeError`].
+/// [`DecodeError`] if the input is malformed.
 pub fn decode_entry(bytes: &[u8]) -> Result<StoredEntry, DecodeError> {
     decode("a raft entry", ENTRY_FORMAT, bytes, |entry: &StoredEntry| {
         entry.id.is_in_range()
     })
 }
 
-/// The bytes of a vote.
 #[must_use]
 pub fn encode_vote(vote: &StoredVote) -> Vec<u8> {
     codec::encode_versioned(VOTE_FORMAT, vote)
 }
 
-/// Reads what [`encode_vote`] wrote.
+/// Decodes the output of [`encode_vote`].
 ///
 /// # Errors
-/// [`DecodeError`].
+/// [`DecodeError`] if the input is malformed.
 pub fn decode_vote(bytes: &[u8]) -> Result<StoredVote, DecodeError> {
     codec::decode_versioned("a raft vote", VOTE_FORMAT, bytes)
 }
 
-/// The bytes of a stamp that is stored alone: a node's floor.
+/// Encodes a standalone timestamp, used for a node's closed timestamp floor.
 #[must_use]
 pub fn encode_stamp(stamp: Hlc) -> Vec<u8> {
     codec::encode_versioned(STAMP_FORMAT, &stamp)
 }
 
-/// Reads what [`encode_stamp`] wrote.
+/// Decodes the output of [`encode_stamp`].
 ///
 /// # Errors
-/// [`DecodeError`].
+/// [`DecodeError`] if the input is malformed.
 pub fn decode_stamp(bytes: &[u8]) -> Result<Hlc, DecodeError> {
     codec::decode_versioned("a timestamp", STAMP_FORMAT, bytes)
 }
 
-/// The bytes of the id of an entry.
 #[must_use]
 pub fn encode_log_id(id: &StoredLogId) -> Vec<u8> {
     codec::encode_versioned(LOG_ID_FORMAT, id)
 }
 
-/// Reads what [`encode_log_id`] wrote.
+/// Decodes the output of [`encode_log_id`].
 ///
 /// # Errors
-/// [`DecodeError`].
+/// [`DecodeError`] if the input is malformed.
 pub fn decode_log_id(bytes: &[u8]) -> Result<StoredLogId, DecodeError> {
     decode("a raft log ID", LOG_ID_FORMAT, bytes, StoredLogId::is_in_range)
 }
 
-/// The bytes of how far a group is.
 #[must_use]
 pub fn encode_applied(applied: &StoredApplied) -> Vec<u8> {
     codec::encode_versioned(APPLIED_FORMAT, applied)
 }
 
-/// Reads what [`encode_applied`] wrote.
+/// Decodes the output of [`encode_applied`].
 ///
 /// # Errors
-/// [`DecodeError`].
+/// [`DecodeError`] if the input is malformed.
 pub fn decode_applied(bytes: &[u8]) -> Result<StoredApplied, DecodeError> {
     const WHAT: &str = "a raft group's applied state";
     decode(WHAT, APPLIED_FORMAT, bytes, |applied: &StoredApplied| {
@@ -182,16 +177,15 @@ pub fn decode_applied(bytes: &[u8]) -> Result<StoredApplied, DecodeError> {
     })
 }
 
-/// The bytes of what is left of a copy.
 #[must_use]
 pub fn encode_drop(dropped: &StoredDrop) -> Vec<u8> {
     codec::encode_versioned(DROPPED_FORMAT, dropped)
 }
 
-/// Reads what [`encode_drop`] wrote.
+/// Decodes the output of [`encode_drop`].
 ///
 /// # Errors
-/// [`DecodeError`].
+/// [`DecodeError`] if the input is malformed.
 pub fn decode_drop(bytes: &[u8]) -> Result<StoredDrop, DecodeError> {
     const WHAT: &str = "a dropped-replica marker";
     decode(WHAT, DROPPED_FORMAT, bytes, |dropped: &StoredDrop| {

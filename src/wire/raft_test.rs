@@ -1,4 +1,5 @@
-//! Golden bytes of what a group keeps beside its entries, which the corpus of the fuzzer pins, and ids that nothing could follow.
+//! Golden encodings of Raft metadata, and validation of log IDs. The fuzzer's corpus pins the
+//! encoding of entries.
 
 use super::*;
 use crate::model::ids::Incarnation;

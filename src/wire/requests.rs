@@ -1,8 +1,10 @@
-//! What one node asks another for a client or an operator, and the frame of what it is answered. This travels in a
-//! [`Message::Question`](crate::wire::messages::Message::Question), and short writes within a region among the requests of groups.
+//! Requests between nodes on behalf of clients and operators, and the encoding of their responses.
+//! They are carried in a [`Message::Question`](crate::wire::messages::Message::Question), except
+//! for short writes within a region, which use group requests.
 //!
-//! What is decoded here is done as if a client had asked for it: everything that the HTTP surface promises of a request is checked
-//! again, but that JSON texts are JSON. Where it comes from whoever receives it knows better than it says.
+//! A decoded request is executed like a client request, so decoding repeats all validation of the
+//! HTTP layer except JSON syntax checks. The receiver determines the request's origin itself and
+//! does not trust the claimed origin.
 
 use std::time::Duration;
 
@@ -28,16 +30,16 @@ const REQUEST_FORMAT: u8 = 1;
 const ANSWER_FORMAT: u8 = 1;
 const REQUEST: &str = "a peer request";
 
-/// What one node asks another.
+/// A request from one node to another.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum PeerRequest {
-    /// Answer this.
+    /// Executes a forwarded client request.
     Execute(Box<Request>),
-    /// What is the state of your node and its links?
+    /// Returns the status of the node and its links.
     Status,
-    /// What is the digest of your region?
+    /// Returns the digest of the receiver's region.
     Digest,
-    /// What about these chunks of objects?
+    /// Reads, stores or checks object chunks.
     Chunks(ChunkRequest),
     /// Responds when the receiver enforces all namespace settings that a token covers.
     ConfirmSettings {
@@ -48,29 +50,28 @@ pub enum PeerRequest {
     },
 }
 
-/// What one node asks another about the chunks on its disk.
+/// A request concerning the chunks stored on the receiving node.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ChunkRequest {
-    /// Give me these; or as many of them, from the first on, as fit into an answer.
+    /// Returns the chunks, or the longest prefix of the list that fits in a response.
     Get(Vec<ChunkId>),
-    /// Which of these have you?
+    /// Reports which of the chunks the node stores.
     Has(Vec<ChunkId>),
-    /// Store this one. Only nodes of one region ask that of each other.
+    /// Stores a chunk. Used only within a region.
     Put(ChunkScope, Bytes),
-    /// Which of these do your rows need that you have not got?
+    /// Reports which of the chunks are needed by the node's rows but missing from its disk.
     Lacks(Vec<ChunkId>),
     /// Returns those of the chunks that a row, a reader or an unfinished write on the node needs.
     InUse(Vec<ChunkId>),
 }
 
 impl PeerRequest {
-    /// The bytes.
     #[must_use]
     pub fn encode(&self) -> Bytes {
         codec::encode_versioned(REQUEST_FORMAT, self).into()
     }
 
-    /// Reads what [`Self::encode`] wrote, and checks what the HTTP surface checks of clients.
+    /// Decodes the output of [`Self::encode`] and validates it like a client's HTTP request.
     pub fn decode(bytes: &[u8]) -> Result<Self, DecodeError> {
         let request: Self = codec::decode_versioned(REQUEST, REQUEST_FORMAT, bytes)?;
         match &request {
@@ -82,13 +83,13 @@ impl PeerRequest {
     }
 }
 
-/// The bytes of an answer, whose type both sides know.
+/// Encodes a response. Its type is implied by the request.
 #[must_use]
 pub fn encode_answer<T: Serialize>(answer: &T) -> Bytes {
     codec::encode_versioned(ANSWER_FORMAT, answer).into()
 }
 
-/// Reads what [`encode_answer`] wrote.
+/// Decodes the output of [`encode_answer`].
 pub fn decode_answer<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, DecodeError> {
     codec::decode_versioned("a peer response", ANSWER_FORMAT, bytes)
 }
@@ -125,12 +126,12 @@ fn check_chunks(request: &ChunkRequest) -> Result<(), DecodeError> {
 
 fn check_transaction(namespace: &Namespace, transaction: &Transaction) -> Result<(), DecodeError> {
     let writes = &transaction.writes;
-    // `<=` and `>`, here and below: what is exactly as large as a limit is within it.
+    // All limits in this module are inclusive.
     if !(1..=limits::OPERATIONS_PER_REQUEST_MAX).contains(&writes.len()) {
         return refused(format!("it has {} writes", writes.len()));
     }
     let is_with_first = |write: &WriteRequest| {
-        // The store's own records are in one partition, whatever their keys.
+        // System records share one partition regardless of their keys.
         let is_in_partition = namespace.is_system() || are_together(&writes[0].key, &write.key);
         is_in_partition && write.namespace == *namespace
     };
@@ -173,7 +174,8 @@ fn check_object(version: &ObjectVersion) -> Result<(), DecodeError> {
     version.fault().map_or(Ok(()), refused)
 }
 
-/// An empty one has seen nothing, and overrules everything, as the change of a namespace by force does.
+/// Checks the size of a causal context. An empty context is valid: it has observed nothing and
+/// overrides everything, as a forced namespace change does.
 fn check_context(context: Option<&[Version]>) -> Result<(), DecodeError> {
     if context.is_some_and(|versions| versions.len() > limits::CONTEXT_VERSIONS_MAX) {
         return refused("its causal context has too many versions");
@@ -220,7 +222,7 @@ fn check_read(can_be_asked: bool) -> Result<(), DecodeError> {
     refused("it contains an invalid read")
 }
 
-/// At all else the region looks that makes the change.
+/// Checks the default consistency level. The region that applies the change validates the rest.
 fn check_change(change: &NamespaceChange) -> Result<(), DecodeError> {
     let level = change.default_consistency.as_deref();
     if level.is_some_and(|level| Consistency::parse(level).is_none()) {

@@ -1,4 +1,5 @@
-//! What no surface lets through, and the largest of all. The corpus of the fuzzer pins the bytes, and damages them.
+//! Tests size limits and the rejection of requests that no client API can produce. The fuzz corpus
+//! pins the encodings and covers corrupt input.
 
 use std::sync::Arc;
 
@@ -44,12 +45,12 @@ fn map(value: Bytes) -> WriteRequest {
     })
 }
 
-/// An object with so many bytes in its row, and tags of so many.
+/// Returns an object with `inline` bytes of inline data and `tags` bytes of tags.
 fn object(inline: usize, tags: usize) -> Arc<ObjectVersion> {
     Arc::new(ObjectVersion {
         size: inline as u64,
         bytes: ObjectBytes::Inline(vec![7; inline].into()),
-        // Each takes two more.
+        // Each tag has two bytes of overhead.
         tags: vec![(String::new(), "x".repeat(tags - 2))],
         ..ObjectVersion::default()
     })
@@ -119,7 +120,8 @@ fn what_is_as_large_as_its_limit_passes_and_what_is_larger_does_not() {
             vec![map(vec![b'1'; limits::VALUE_BYTES_MAX + 1].into())],
         ),
         (
-            // A change of a namespace by force has seen nothing, and overrules whatever is there.
+            // An empty context is valid: a forced namespace change uses it to override all existing
+            // versions.
             vec![
                 put(content(), seen(0)),
                 put(content(), seen(limits::CONTEXT_VERSIONS_MAX)),
@@ -212,7 +214,7 @@ fn what_partitions_count_on_is_checked() {
         "two partitions"
     );
     assert!(decoded(vec![reset.clone(), of_other]).is_err(), "two namespaces");
-    // But for the settings of a namespace.
+    // Namespace settings are exempt from the single-partition check.
     let settings = [reset.clone(), elsewhere].map(|write| WriteRequest {
         namespace: Namespace::system(),
         ..write
@@ -320,7 +322,8 @@ fn a_default_level_is_one_that_there_is() {
 
 #[test]
 fn the_largest_batch_fits_into_a_request_between_nodes() {
-    // As much as a body of the HTTP surface can hold: values up to the limit of a commit, and tags for the rest of it.
+    // Builds the largest batch that fits in an HTTP body: values up to the commit size limit, and
+    // entity tags for the remainder.
     let value = Content {
         payload: vec![7; limits::VALUE_BYTES_MAX - 4096].into(),
         ..content()
@@ -336,7 +339,7 @@ fn the_largest_batch_fits_into_a_request_between_nodes() {
     };
     let request = execute(Request::new("shop".parse().unwrap(), Action::Write(transaction)));
     let bytes = request.encode();
-    // What is around it takes a few bytes.
+    // Leaves room for the envelope.
     let room = limits::CALL_BODY_BYTES_MAX - 64;
     assert!(bytes.len() <= room, "{} bytes", bytes.len());
     assert!(bytes.len() > limits::BATCH_BODY_BYTES_MAX - 64 * 1024);

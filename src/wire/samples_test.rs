@@ -1,4 +1,4 @@
-//! Values for the tests of encodings.
+//! Sample values for encoding tests.
 
 use std::sync::Arc;
 
@@ -19,7 +19,7 @@ pub(super) fn replica(region: &str, incarnation: u32) -> ReplicaId {
     }
 }
 
-/// Every kind of delta, in the order of their persisted numbers.
+/// Returns every kind of delta, ordered by persisted discriminant.
 fn deltas() -> Vec<Delta> {
     let part = || SubKey::new("m").unwrap();
     let dot = Dot {

@@ -1,41 +1,42 @@
-//! Session tokens as bytes: a version, a mark of the cluster, twelve bytes for each region, a checksum. Opaque to
-//! clients, who carry them from one answer to the next request.
+//! Binary encoding of session tokens: a version, a cluster tag, 12 bytes per region, and a
+//! checksum. Tokens are opaque to clients, which copy them from one response to the next request.
 
 use crate::model::hlc::Hlc;
 use crate::model::ids::{ClusterName, RegionId};
 use crate::model::session::SessionToken;
 
 const VERSION: u8 = 1;
-/// Marks of clusters and regions, and the checksum: four bytes of a hash. Two regions of one cluster share a mark once in
-/// eight million clusters of the largest size, and are then told apart by nothing worse than a longer wait.
+/// Size of cluster tags, region tags and the checksum, which are all truncated hashes. Two region
+/// tags collide in about one of eight million maximum-size clusters. Both then decode as the same
+/// region, which can lengthen a wait.
 const MARK_BYTES: usize = 4;
 const STAMP_BYTES: usize = 8;
 const ENTRY_BYTES: usize = MARK_BYTES + STAMP_BYTES;
 
 type Mark = [u8; MARK_BYTES];
 
-/// Bytes are not a token for this cluster.
+/// The reason a session token is not valid for this cluster.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum TokenError {
-    /// They are no token at all, or were changed on the way.
+    /// The input is not a token, or was altered.
     #[error("is not a session token: send the exact Atoll-Session value from a response, or omit it")]
     Malformed,
-    /// A newer version made it.
+    /// The token was created by a newer version.
     #[error(
         "is a session token of version {0}, but this node reads version {VERSION}: upgrade the \
          node, or omit the token"
     )]
     Version(u8),
-    /// Another cluster made it.
+    /// The token was created by another cluster.
     #[error("is a session token from another cluster (this cluster is {0}): omit it")]
     OtherCluster(ClusterName),
-    /// It names a region that is not in this node's regions.toml.
+    /// The token refers to a region that is not in this node's `regions.toml`.
     #[error("refers to a region that this cluster does not have: omit it, or update regions.toml")]
     UnknownRegion,
 }
 
 fn mark(kind: &str, name: &str) -> Mark {
-    // At once: making a hasher costs more than hashing so few bytes.
+    // Hash in one call, because creating a hasher costs more than hashing this short input.
     first_bytes(&blake3::hash([kind, name].join("\0").as_bytes()))
 }
 
@@ -49,7 +50,8 @@ fn mark_of(region: &RegionId) -> Mark {
     mark("region", region.as_str())
 }
 
-/// Writes and reads the tokens of a cluster. It is kept, since each answer has one, and its marks take longer to make than all else.
+/// Encodes and decodes a cluster's session tokens. Caches the cluster and region tags, because
+/// every response carries a token and hashing them would dominate its cost.
 #[derive(Debug)]
 pub struct TokenCodec {
     cluster: ClusterName,
@@ -58,7 +60,7 @@ pub struct TokenCodec {
 }
 
 impl TokenCodec {
-    /// Of a cluster with these regions.
+    /// Creates a codec for a cluster with the given regions.
     #[must_use]
     pub fn new(cluster: ClusterName, regions: impl IntoIterator<Item = RegionId>) -> Self {
         let regions = regions.into_iter();
@@ -69,7 +71,6 @@ impl TokenCodec {
         }
     }
 
-    /// The bytes of a token.
     #[must_use]
     pub fn encode(&self, token: &SessionToken) -> Vec<u8> {
         let entries_bytes = token.iter().count() * ENTRY_BYTES;
@@ -78,7 +79,7 @@ impl TokenCodec {
         bytes.extend(self.mark);
         for (region, stamp) in token.iter() {
             let known = self.regions.iter().find(|(known, _)| *known == region);
-            // The cluster may have had others before.
+            // The token may include a region that has since been removed.
             let mark = known.map_or_else(|| mark_of(&region), |(_, mark)| *mark);
             bytes.extend(mark);
             bytes.extend(stamp.0.to_be_bytes());
@@ -88,10 +89,10 @@ impl TokenCodec {
         bytes
     }
 
-    /// Reads what [`Self::encode`] wrote.
+    /// Decodes the output of [`Self::encode`].
     ///
     /// # Errors
-    /// [`TokenError`].
+    /// [`TokenError`] if the token is malformed or does not match this cluster.
     pub fn decode(&self, bytes: &[u8]) -> Result<SessionToken, TokenError> {
         let (content, checksum) = bytes
             .split_last_chunk::<MARK_BYTES>()

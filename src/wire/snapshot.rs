@@ -1,8 +1,8 @@
-//! Snapshots of one partition, as they are sent and staged: a stream of records that is cut into chunks, each bound to all
-//! before it by a chain of hashes. Chunks start with a format number of their own.
+//! The transfer and staging format of partition snapshots. A stream of records is split into chunks
+//! that are linked by a hash chain. Chunks have their own format number.
 //!
-//! A chunk ends where it is full, also inside a record: rows with siblings are larger than a frame. [`RecordReader`] puts
-//! them together again.
+//! A chunk boundary may fall inside a record, because a row with siblings can exceed the frame
+//! size. [`RecordReader`] reassembles the records.
 
 use bytes::{Buf, Bytes, BytesMut};
 use serde::{Deserialize, Serialize};
@@ -19,42 +19,42 @@ const JOIN_FORMAT: u8 = 1;
 const CHAIN_CONTEXT: &str = "atoll 2026 chain of a partition's snapshot v1";
 const RECORD: &str = "a snapshot record";
 
-/// Names a snapshot of a partition. Drawn for each: two with the same name are the same bytes.
+/// A randomly chosen snapshot ID. Snapshots with the same ID have identical bytes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct SnapshotId(pub u64);
 
-/// What a record is. The numbers are sent and staged: never renumber one. The order is that of the stream.
+/// The kind of a snapshot record, in stream order. The numbers are transmitted and persisted, so
+/// never change them.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 #[repr(u8)]
 pub enum Section {
     /// The partition's state.
     State = 1,
-    /// A leaf of its digest.
+    /// A digest leaf.
     Digest = 2,
-    /// How far its group has applied raft entries.
+    /// The Raft group's applied state.
     Applied = 3,
-    /// A remembered outcome, its place in the order of time, or how many there are.
+    /// An idempotency record, its time index entry, or a tally.
     Outcome = 4,
-    /// An entry of its log.
+    /// A log entry.
     Log = 5,
-    /// The place of an entry of its log.
+    /// An entry in the log's sequence index.
     LogSeq = 6,
-    /// An entry of the conflict ledger.
+    /// A conflict log entry.
     Loser = 7,
-    /// A row.
     Row = 8,
-    /// The listing entry of the record whose first row came right before.
+    /// The listing entry of the record whose first row directly precedes it.
     Name = 9,
-    /// Whether it has what other regions had.
+    /// The flag that records whether the initial resync is complete.
     Filled = 10,
-    /// A piece of another region's rows that are to be joined with its own.
+    /// A staged chunk of another region's rows, waiting to be joined.
     Staged = 11,
-    /// How much a namespace takes in it.
+    /// A namespace's usage in the partition.
     Usage = 12,
 }
 
 impl Section {
-    /// All of them.
+    /// All sections, in stream order.
     pub const ALL: [Self; 12] = [
         Self::State,
         Self::Digest,
@@ -75,21 +75,19 @@ impl Section {
     }
 }
 
-/// A key of a partition with its value, as they are stored.
+/// A key-value pair of a partition, in its stored encoding.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Record {
-    /// What it is.
     pub section: Section,
-    /// The whole key.
+    /// The full storage key.
     pub key: Bytes,
-    /// The value.
     pub value: Bytes,
 }
 
-/// Section, length of the key, length of the value.
+/// Size of a record header: section tag, key length and value length.
 const RECORD_FRONT_BYTES: usize = 1 + 4 + 4;
 
-/// Puts a record at the end of the stream.
+/// Appends a record to the stream.
 pub fn push_record(stream: &mut BytesMut, section: Section, key: &[u8], value: &[u8]) {
     let length = |bytes: &[u8]| u32::try_from(bytes.len()).expect("keys and values are far under 4 GiB");
     stream.reserve(RECORD_FRONT_BYTES + key.len() + value.len());
@@ -100,22 +98,22 @@ pub fn push_record(stream: &mut BytesMut, section: Section, key: &[u8], value: &
     stream.extend_from_slice(value);
 }
 
-/// Gets the records out of the chunks, in whatever pieces they come.
+/// Reassembles records from a stream that is split at arbitrary points.
 #[derive(Debug, Default)]
 pub struct RecordReader {
     rest: BytesMut,
 }
 
 impl RecordReader {
-    /// Takes the next piece of the stream.
+    /// Buffers the next piece of the stream.
     pub fn feed(&mut self, piece: &[u8]) {
         self.rest.extend_from_slice(piece);
     }
 
-    /// The next record, if all of it has come.
+    /// Returns the next record, or `None` if it is not complete yet.
     ///
     /// # Errors
-    /// [`DecodeError`] when it cannot be a record; what follows is lost then.
+    /// [`DecodeError`] if the record header is invalid. The rest of the stream is then unreadable.
     pub fn next_record(&mut self) -> Result<Option<Record>, DecodeError> {
         let Some((front, _)) = self.rest.split_first_chunk::<RECORD_FRONT_BYTES>() else {
             return Ok(None);
@@ -142,7 +140,7 @@ impl RecordReader {
         }))
     }
 
-    /// Whether nothing of a record is left over.
+    /// Returns whether all buffered bytes have been consumed.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.rest.is_empty()
@@ -151,7 +149,7 @@ impl RecordReader {
 
 fn length(told: u32, bytes_max: usize) -> Result<usize, DecodeError> {
     let told = usize::try_from(told).unwrap_or(usize::MAX);
-    // `<=`: the longest there may be is no longer than that.
+    // `<=`: the limit is inclusive.
     if told <= bytes_max {
         Ok(told)
     } else {
@@ -160,17 +158,17 @@ fn length(told: u32, bytes_max: usize) -> Result<usize, DecodeError> {
     }
 }
 
-/// How a snapshot ends.
+/// The trailer of a snapshot.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SnapshotEnd {
-    /// How many records there are.
+    /// Total number of records.
     pub records: u64,
     /// The root of the partition's digest.
     root: u128,
 }
 
 impl SnapshotEnd {
-    /// That of so many records, whose rows have this sum.
+    /// Creates a trailer from the record count and the digest root of the rows.
     #[must_use]
     pub fn new(records: u64, root: DigestSum) -> Self {
         Self {
@@ -186,16 +184,16 @@ impl SnapshotEnd {
     }
 }
 
-/// What is in a chunk. The order is that of the numbers that are sent.
+/// The payload of a chunk. Variant order is part of the wire format.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ChunkContent {
     /// The next piece of the stream of records.
     Records(Bytes),
-    /// Nothing follows.
+    /// The final chunk.
     End(SnapshotEnd),
 }
 
-/// A hash over all chunks up to one: the last is one over the whole snapshot.
+/// A running hash over the chunks so far. The final value covers the whole snapshot.
 #[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Chain([u8; 32]);
 
@@ -206,7 +204,7 @@ impl std::fmt::Debug for Chain {
 }
 
 impl Chain {
-    /// Before the first chunk.
+    /// Returns the initial value, before the first chunk.
     #[must_use]
     pub fn start(partition: PartitionId, snapshot: SnapshotId) -> Self {
         let mut hasher = blake3::Hasher::new_derive_key(CHAIN_CONTEXT);
@@ -215,7 +213,7 @@ impl Chain {
         Self(*hasher.finalize().as_bytes())
     }
 
-    /// After one more chunk.
+    /// Returns the chain extended by one chunk.
     #[must_use]
     pub fn after(&self, number: u32, content: &ChunkContent) -> Self {
         let mut hasher = blake3::Hasher::new_keyed(&self.0);
@@ -234,38 +232,34 @@ impl Chain {
 /// A piece of a snapshot.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Chunk {
-    /// Of which.
     pub snapshot: SnapshotId,
-    /// Of which partition.
     pub partition: PartitionId,
-    /// Its place; counts from 0.
+    /// Zero-based position in the snapshot.
     pub number: u32,
-    /// What is in it.
     pub content: ChunkContent,
-    /// The hash over it and all before it.
+    /// The hash chain up to and including this chunk.
     pub chain: Chain,
 }
 
-/// The bytes of a chunk.
 #[must_use]
 pub fn encode_chunk(chunk: &Chunk) -> Vec<u8> {
     codec::encode_versioned(CHUNK_FORMAT, chunk)
 }
 
-/// Reads what [`encode_chunk`] wrote.
+/// Decodes the output of [`encode_chunk`].
 ///
 /// # Errors
-/// [`DecodeError`].
+/// [`DecodeError`] if the input is malformed.
 pub fn decode_chunk(bytes: &[u8]) -> Result<Chunk, DecodeError> {
     const WHAT: &str = "a snapshot chunk";
     let chunk: Chunk = codec::decode_versioned(WHAT, CHUNK_FORMAT, bytes)?;
     if chunk.number == u32::MAX {
-        // Whoever reads it counts on to the next.
+        // Receivers increment the number, which must not overflow.
         return Err(DecodeError::new(WHAT, "its number is out of range"));
     }
     match &chunk.content {
         ChunkContent::Records(records) if records.is_empty() => Err(DecodeError::new(WHAT, "it is empty")),
-        // `>`: a full one is in order.
+        // `>`: a chunk of exactly the maximum size is valid.
         ChunkContent::Records(records) if records.len() > limits::SNAPSHOT_CHUNK_BYTES => {
             Err(DecodeError::new(WHAT, "it is too large"))
         }
@@ -273,48 +267,46 @@ pub fn decode_chunk(bytes: &[u8]) -> Result<Chunk, DecodeError> {
     }
 }
 
-/// How far a partition is with a snapshot that it gets.
+/// The persisted progress of an incoming snapshot.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct StoredProgress {
-    /// Which.
     pub snapshot: SnapshotId,
-    /// Whether all of it is there and in order: from then on it is put into its place.
+    /// Whether the snapshot is complete and validated, so that installation has started.
     pub is_installing: bool,
 }
 
-/// The bytes of a progress.
 #[must_use]
 pub fn encode_progress(progress: &StoredProgress) -> Vec<u8> {
     codec::encode_versioned(PROGRESS_FORMAT, progress)
 }
 
-/// Reads what [`encode_progress`] wrote.
+/// Decodes the output of [`encode_progress`].
 ///
 /// # Errors
-/// [`DecodeError`].
+/// [`DecodeError`] if the input is malformed.
 pub fn decode_progress(bytes: &[u8]) -> Result<StoredProgress, DecodeError> {
     codec::decode_versioned("a snapshot progress marker", PROGRESS_FORMAT, bytes)
 }
 
-/// How the staged rows of another region are joined with those of a partition: what to do again after a crash.
+/// The parameters of an in-progress join of another region's rows, persisted so that it can be
+/// redone after a crash.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct StoredJoin {
-    /// As of when.
+    /// The time recorded for the join.
     pub at: WallTime,
-    /// In a region of several nodes, how far their group is afterwards, as it is stored.
+    /// In a multi-node region, the encoded Raft applied state to store when the join completes.
     pub applied: Option<Bytes>,
 }
 
-/// The bytes of a join.
 #[must_use]
 pub fn encode_join(join: &StoredJoin) -> Vec<u8> {
     codec::encode_versioned(JOIN_FORMAT, join)
 }
 
-/// Reads what [`encode_join`] wrote.
+/// Decodes the output of [`encode_join`].
 ///
 /// # Errors
-/// [`DecodeError`].
+/// [`DecodeError`] if the input is malformed.
 pub fn decode_join(bytes: &[u8]) -> Result<StoredJoin, DecodeError> {
     codec::decode_versioned("a row join marker", JOIN_FORMAT, bytes)
 }

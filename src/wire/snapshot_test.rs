@@ -1,4 +1,5 @@
-//! What is refused, and golden bytes of what is kept beside the chunks, which the corpus of the fuzzer pins.
+//! Tests snapshot validation and the golden bytes of snapshot metadata. The fuzz corpus pins the
+//! chunk encoding.
 
 use super::*;
 use crate::wire::hex;

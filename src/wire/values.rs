@@ -1,5 +1,5 @@
-//! What stands under the storage keys: rows, summaries, usage, log entries, partition states, ledger entries. Each starts with
-//! a format number of its own.
+//! Encodings of stored values: rows, summaries, usage, log entries, partition states and conflict
+//! log entries. Each has its own format number.
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
@@ -25,16 +25,16 @@ const LEDGER_FORMAT: u8 = 1;
 const LOST_OBJECT_FORMAT: u8 = 1;
 const UNUSED_FORMAT: u8 = 1;
 
-/// The bytes of a row. They go into the digest: equal rows have equal bytes.
+/// Encodes a row. The digest hashes these bytes, so equal rows must encode identically.
 #[must_use]
 pub fn encode_row(row: &Row) -> Vec<u8> {
     codec::encode_versioned(ROW_FORMAT, row)
 }
 
-/// Reads what [`encode_row`] wrote of a record of this type.
+/// Decodes the output of [`encode_row`].
 ///
 /// # Errors
-/// [`DecodeError`].
+/// [`DecodeError`] if the input is malformed or the row's type is not `record_type`.
 pub fn decode_row(record_type: RecordType, bytes: &[u8]) -> Result<Row, DecodeError> {
     let row: Row = codec::decode_versioned("a row", ROW_FORMAT, bytes)?;
     if row.record_type() != record_type {
@@ -43,16 +43,15 @@ pub fn decode_row(record_type: RecordType, bytes: &[u8]) -> Result<Row, DecodeEr
     Ok(row)
 }
 
-/// The bytes of a summary.
 #[must_use]
 pub fn encode_summary(summary: &Summary) -> Vec<u8> {
     codec::encode_versioned(SUMMARY_FORMAT, summary)
 }
 
-/// Reads what [`encode_summary`] wrote.
+/// Decodes the output of [`encode_summary`].
 ///
 /// # Errors
-/// [`DecodeError`].
+/// [`DecodeError`] if the input is malformed.
 pub fn decode_summary(bytes: &[u8]) -> Result<Summary, DecodeError> {
     let summary: Summary = codec::decode_versioned("a summary", SUMMARY_FORMAT, bytes)?;
     if summary == Summary::Register(Vec::new()) {
@@ -64,44 +63,43 @@ pub fn decode_summary(bytes: &[u8]) -> Result<Summary, DecodeError> {
     Ok(summary)
 }
 
-/// The bytes of how much a namespace takes.
 #[must_use]
 pub fn encode_usage(usage: &Usage) -> Vec<u8> {
     codec::encode_versioned(USAGE_FORMAT, usage)
 }
 
-/// Reads what [`encode_usage`] wrote.
+/// Decodes the output of [`encode_usage`].
 ///
 /// # Errors
-/// [`DecodeError`].
+/// [`DecodeError`] if the input is malformed.
 pub fn decode_usage(bytes: &[u8]) -> Result<Usage, DecodeError> {
     codec::decode_versioned("namespace usage", USAGE_FORMAT, bytes)
 }
 
-/// The bytes of when somebody found that nobody refers to a chunk.
+/// Encodes the time at which a chunk was found to be unreferenced.
 #[must_use]
 pub fn encode_unused_since(found: WallTime) -> Vec<u8> {
     codec::encode_versioned(UNUSED_FORMAT, &found)
 }
 
-/// Reads what [`encode_unused_since`] wrote.
+/// Decodes the output of [`encode_unused_since`].
 ///
 /// # Errors
-/// [`DecodeError`].
+/// [`DecodeError`] if the input is malformed.
 pub fn decode_unused_since(bytes: &[u8]) -> Result<WallTime, DecodeError> {
     codec::decode_versioned("a chunk's unused-since time", UNUSED_FORMAT, bytes)
 }
 
-/// The bytes of a commit: the same in the log and between regions, so that shipping copies them as they are.
+/// Encodes a commit. The log and the wire use the same format, so shipping needs no re-encoding.
 #[must_use]
 pub fn encode_commit(commit: &Commit) -> Vec<u8> {
     codec::encode_versioned(COMMIT_FORMAT, commit)
 }
 
-/// Reads what [`encode_commit`] wrote, and checks what a peer could have made up.
+/// Decodes and validates the output of [`encode_commit`], which may come from an untrusted peer.
 ///
 /// # Errors
-/// [`DecodeError`].
+/// [`DecodeError`] if the commit is malformed or inconsistent.
 pub fn decode_commit(bytes: &[u8]) -> Result<Commit, DecodeError> {
     let commit: Commit = codec::decode_versioned("a commit", COMMIT_FORMAT, bytes)?;
     let error = |detail: &str| Err(DecodeError::new("a commit", detail));
@@ -148,23 +146,24 @@ impl TryFrom<Bytes> for EncodedCommit {
     }
 }
 
-/// What a commit's bytes say about it before its changes are decoded: the front of [`Commit`], field by field.
+/// The leading fields of an encoded [`Commit`], readable without decoding the changes. The field
+/// order must match.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CommitHeader {
-    /// The replica whose changes these are.
+    /// The replica that created the commit.
     pub origin: ReplicaId,
-    /// The seq of the first.
+    /// Sequence number of the first change.
     pub first_seq: Seq,
-    /// The stamp of the first.
+    /// Timestamp of the first change.
     pub hlc: Hlc,
-    /// What its origin had seen.
+    /// Causal dependencies: the changes that the origin had applied.
     pub deps: VersionVector,
-    /// How many changes follow: the length that stands before a list.
+    /// Number of changes, read from the list's length prefix.
     pub changes: u64,
 }
 
 impl CommitHeader {
-    /// The last change.
+    /// Returns the dot of the last change.
     #[must_use]
     pub fn last(&self) -> Dot {
         Dot {
@@ -174,15 +173,16 @@ impl CommitHeader {
     }
 }
 
-/// The header of an encoded commit.
+/// Decodes only the header of a commit.
 ///
 /// # Errors
-/// [`DecodeError`].
+/// [`DecodeError`] if the header is malformed.
 pub fn peek_commit(bytes: &[u8]) -> Result<CommitHeader, DecodeError> {
     match bytes.split_first() {
         Some((&COMMIT_FORMAT, rest)) => {
             let (header, _) = codec::decode_prefix::<CommitHeader>("a commit", rest)?;
-            // As in `decode_commit`; `CommitHeader::last` relies on it, also where the disk has changed the bytes.
+            // Repeat the check from `decode_commit`, because `CommitHeader::last` relies on it even
+            // if the stored bytes are corrupt.
             if header.changes == 0 || header.first_seq.checked_add(header.changes).is_none() {
                 return Err(DecodeError::new(
                     "a commit",
@@ -195,45 +195,45 @@ pub fn peek_commit(bytes: &[u8]) -> Result<CommitHeader, DecodeError> {
     }
 }
 
-/// The bytes of a partition's state.
 #[must_use]
 pub fn encode_partition_state(state: &PartitionState) -> Vec<u8> {
     codec::encode_versioned(PARTITION_STATE_FORMAT, state)
 }
 
-/// Reads what [`encode_partition_state`] wrote, and checks what the partition counts on from then on.
+/// Decodes the output of [`encode_partition_state`] and checks the invariants that the partition
+/// relies on.
 ///
 /// # Errors
-/// [`DecodeError`].
+/// [`DecodeError`] if the state is malformed or inconsistent.
 pub fn decode_partition_state(bytes: &[u8]) -> Result<PartitionState, DecodeError> {
     const WHAT: &str = "a partition state";
     let state: PartitionState = codec::decode_versioned(WHAT, PARTITION_STATE_FORMAT, bytes)?;
-    // Indexes count from 1, and an empty log begins right after what was applied.
+    // Indexes start at 1. An empty log starts directly after the applied index.
     let end = state.applied_index.0.checked_add(1);
     if end.is_none_or(|end| !(1..=end).contains(&state.first_index.0)) {
         return Err(DecodeError::new(WHAT, "its first log index is out of range"));
     }
-    // No commit has the last seq that there is (see `decode_commit`), and the one after what was applied must exist.
+    // No commit uses the maximum sequence number (see `decode_commit`), and every applied sequence
+    // number needs a successor.
     if state.vector.iter().any(|dot| dot.seq == Seq::MAX) {
         return Err(DecodeError::new(WHAT, "its sequence numbers are out of range"));
     }
     Ok(state)
 }
 
-/// An entry of the conflict ledger.
+/// A conflict log entry.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LedgerEntry {
-    /// The record.
     pub record: crate::model::record::RecordId,
-    /// The map field, if it was one.
+    /// The map field, if the conflict was in a map.
     pub field: Option<crate::model::ids::SubKey>,
-    /// What is visible instead.
+    /// The version that remains visible.
     pub winner: Version,
-    /// What is not.
+    /// The version that lost the conflict.
     pub loser: Version,
-    /// The bytes that lost, of an object those of [`encode_lost_object`]; none if a delete lost.
+    /// The losing value, or `None` if a delete lost. Objects are encoded with
+    /// [`encode_lost_object`].
     pub value: Option<Bytes>,
-    /// Why.
     pub reason: LossReason,
 }
 
@@ -257,30 +257,30 @@ impl From<RecordedLoser> for LedgerEntry {
     }
 }
 
-/// The bytes of what an object has lost: it names the chunks, which stay for a while.
+/// Encodes a losing object version. It refers to the object's chunks, which are retained for a
+/// limited time.
 #[must_use]
 pub fn encode_lost_object(value: &ObjectValue) -> Vec<u8> {
     codec::encode_versioned(LOST_OBJECT_FORMAT, value)
 }
 
-/// Reads what [`encode_lost_object`] wrote.
+/// Decodes the output of [`encode_lost_object`].
 ///
 /// # Errors
-/// [`DecodeError`].
+/// [`DecodeError`] if the input is malformed.
 pub fn decode_lost_object(bytes: &[u8]) -> Result<ObjectValue, DecodeError> {
     codec::decode_versioned("a losing object version", LOST_OBJECT_FORMAT, bytes)
 }
 
-/// The bytes of a ledger entry.
 #[must_use]
 pub fn encode_ledger_entry(entry: &LedgerEntry) -> Vec<u8> {
     codec::encode_versioned(LEDGER_FORMAT, entry)
 }
 
-/// Reads what [`encode_ledger_entry`] wrote.
+/// Decodes the output of [`encode_ledger_entry`].
 ///
 /// # Errors
-/// [`DecodeError`].
+/// [`DecodeError`] if the input is malformed.
 pub fn decode_ledger_entry(bytes: &[u8]) -> Result<LedgerEntry, DecodeError> {
     codec::decode_versioned("a conflict log entry", LEDGER_FORMAT, bytes)
 }

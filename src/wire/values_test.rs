@@ -1,4 +1,5 @@
-//! Values that nobody should have written. The bytes of all others are pinned by the corpus of the fuzzer, which also damages them.
+//! Tests that invalid stored values are rejected. The fuzz corpus pins the encodings of valid
+//! values and covers corrupt input.
 
 use super::*;
 use crate::model::hlc::Hlc;
@@ -31,7 +32,7 @@ fn a_row_is_not_read_as_one_of_another_type() {
 
 #[test]
 fn a_partition_state_that_cannot_be_is_refused() {
-    // Found by the fuzzer: the entries of such a log were counted below zero.
+    // Found by the fuzzer: the entry count underflowed for a log with invalid bounds.
     let decoded = |applied, first| {
         let (applied_index, first_index) = (LogIndex(applied), LogIndex(first));
         let state = PartitionState {

@@ -1,5 +1,5 @@
-//! Certificates change while all nodes serve: one authority takes the place of another, by the steps of docs/operations/trouble.md, and no
-//! request is lost; a certificate is revoked, as in docs/security.md.
+//! Certificate changes on a live cluster: CA rotation without failed requests
+//! (docs/operations/trouble.md) and certificate revocation (docs/security.md).
 
 use std::path::Path;
 use std::sync::Arc;
@@ -12,7 +12,7 @@ use crate::harness::{Cluster, Region, atoll, check, wait_until};
 use crate::metrics::value;
 use crate::nodes::add_with_retries;
 
-/// Runs a command that may wait for nodes.
+/// Runs a command that may block on nodes, and asserts that it succeeds.
 fn run(arguments: &[&str]) {
     tokio::task::block_in_place(|| atoll(arguments)).expect(0);
 }
@@ -23,7 +23,7 @@ fn copy(certificates: &Path, node: &Region, files: &[&str]) {
     }
 }
 
-/// Waits until the authorities that a node trusts are as they should be.
+/// Waits until the node's trusted CAs satisfy `is_wanted`.
 async fn trusts(node: &Region, what: &str, is_wanted: impl Fn(&[Value]) -> bool) {
     wait_until(&format!("{} {what}", node.node()), async || {
         let status = node
@@ -36,7 +36,7 @@ async fn trusts(node: &Region, what: &str, is_wanted: impl Fn(&[Value]) -> bool)
     .await;
 }
 
-/// Goes through all steps on all nodes.
+/// Performs every step of a CA rotation on all nodes.
 async fn replace_authority(cluster: &Cluster) {
     let certificates = cluster.folder().join("certs");
     let dir = certificates.to_str().unwrap();
@@ -74,7 +74,8 @@ async fn replace_authority(cluster: &Cluster) {
     }
 }
 
-/// Adds 1 until it is stopped. Each request has to be answered at the first try; how many there were.
+/// Increments a counter until stopped and returns the number of increments. Every request must
+/// succeed on the first attempt.
 async fn add_without_retries(region: Arc<Region>, key: &str, is_stopped: Arc<AtomicBool>) -> i64 {
     let path = format!("/v1/data/shop/counters/{key}");
     let mut adds = 0;
@@ -87,7 +88,7 @@ async fn add_without_retries(region: Arc<Region>, key: &str, is_stopped: Arc<Ato
 
 #[tokio::test(flavor = "multi_thread")]
 async fn the_authority_is_replaced_and_no_request_is_lost() {
-    // A disk that stands still is no reason to lose a request.
+    // The long grace period keeps a disk stall from failing a request.
     let patient = "[http]\ndrain_ms = 0\nshutdown_grace_ms = 60000\n";
     let cluster = Cluster::builder().nodes(1).tables(patient).start().await;
     let is_stopped = Arc::new(AtomicBool::new(false));
@@ -134,7 +135,7 @@ async fn a_stolen_certificate_is_revoked_and_the_node_goes_on_with_another_one()
     let (us, eu, ap) = (cluster.us(), cluster.eu(), cluster.ap());
     let (certificates, id) = (cluster.folder().join("certs"), ap.node());
     let dir = certificates.to_str().unwrap();
-    // Certificates say in which second they were made.
+    // Certificate issue times have a resolution of one second.
     tokio::time::sleep(Duration::from_secs(1)).await;
     run(&["certs", "revoke", &id, "--dir", dir]);
     for node in [us, eu] {

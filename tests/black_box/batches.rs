@@ -1,4 +1,5 @@
-//! Batches and idempotency keys against real processes: all or nothing in every region, repeats through kill -9.
+//! Batches and idempotency keys: atomicity in every region, and deduplication of retries across
+//! `kill -9`.
 
 use serde_json::{Value, json};
 
@@ -22,7 +23,8 @@ fn transfer(round: u64) -> Value {
     ]})
 }
 
-/// The stamps of both registers, as one listing shows them; none before the first batch.
+/// Returns the timestamps of both registers from a single listing, or `None` before the first
+/// batch.
 async fn stamps(region: &Region) -> Option<(u64, u64)> {
     let listed = region.call("GET", "/v1/data/shop/registers?prefix=%7Bacc%7D", "");
     let listed = listed.await.expect(200).json();
@@ -120,7 +122,7 @@ async fn a_repeat_after_kill_9_is_told_the_first_outcome_and_changes_nothing() {
     again.problem(412, "precondition_failed");
     assert_eq!(us.count("n").await, 107);
     assert_eq!(us.count("{acc}:rounds").await, 1);
-    // A region remembers what was sent to it.
+    // Idempotency keys are scoped to the region that received the request.
     send(cluster.eu(), add, "one", &json!({"add": 7}))
         .await
         .expect(200);
@@ -184,7 +186,7 @@ async fn requests_under_one_key_at_once_are_made_once_and_another_request_is_a_c
     other.problem(409, "conflict");
     assert_eq!(us.count("n").await, 1);
 
-    // The command line sends batches, too.
+    // The CLI also supports idempotent batches.
     let folder = tempfile::tempdir().unwrap();
     let file = folder.path().join("batch.json");
     std::fs::write(&file, transfer(4).to_string()).unwrap();

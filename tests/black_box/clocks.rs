@@ -1,11 +1,12 @@
-//! A wrong clock costs lost ties, and nothing else: changes travel as before, and what expires does so everywhere at once.
+//! Clock skew affects only which concurrent write wins. Replication is not delayed, and values
+//! expire at the same time in all regions.
 
 use crate::harness::{Cluster, check, wait_until};
 
-/// Farther off than what is to stay lives.
+/// Clock offset that exceeds the TTL of the long-lived values.
 const AHEAD_MS: &str = "600000";
 const BEHIND_MS: &str = "-600000";
-/// Longer than the test lasts on any machine.
+/// TTL that outlasts the test on any machine.
 const LONG_SECONDS: u64 = 300;
 
 #[tokio::test(flavor = "multi_thread")]
@@ -16,7 +17,7 @@ async fn a_clock_that_is_ahead_or_behind_delays_nothing_and_expires_nothing_earl
     for wrong in [AHEAD_MS, BEHIND_MS] {
         ap.stop().await;
         ap.start_with(&["--clock-offset-ms", wrong]).await;
-        ap.waits_for_state("degraded").await; // Now it knows.
+        ap.waits_for_state("degraded").await; // The skew has been detected.
         ap.put("k", wrong).await;
         ap.add("counter", 5).await;
         cluster.converged().await;
@@ -46,7 +47,7 @@ async fn a_clock_that_is_ahead_or_behind_delays_nothing_and_expires_nothing_earl
             .await;
         }
     }
-    // The clock is right again, and what it has stamped is still ahead.
+    // The clock is now correct, but timestamps issued during the skew are still in the future.
     ap.stop().await;
     ap.start().await;
     ap.put("k", "after").await;

@@ -1,4 +1,4 @@
-//! The commands that people type, against real nodes, with their outputs and exit codes; and the show with real input.
+//! Output and exit codes of CLI commands against real nodes, including the package list demo.
 
 use std::process::Command;
 
@@ -6,7 +6,7 @@ use serde_json::Value;
 
 use crate::harness::{Cluster, atoll, atoll_with_input, check, wait_until};
 
-/// What is installed here as `dpkg-query` lists it, or a list that looks like it.
+/// Returns the installed packages from `dpkg-query`, or a synthetic list if that fails.
 fn packages() -> Vec<u8> {
     let listed = Command::new("dpkg-query")
         .args(["-W", "-f=${Package}\\t${Version}\\n"])
@@ -35,7 +35,7 @@ async fn a_list_of_packages_loaded_in_one_region_is_read_in_another_byte_for_byt
             (&line[..tab], &line[tab + 1..])
         })
         .collect();
-    // Where a package is there for two architectures, the last line is what stays.
+    // If a package is installed for two architectures, the last line wins.
     lines.reverse();
     lines.sort_by_key(|(key, _)| *key);
     lines.dedup_by_key(|(key, _)| *key);
@@ -62,7 +62,7 @@ async fn a_list_of_packages_loaded_in_one_region_is_read_in_another_byte_for_byt
         let ran = atoll(&["get", "packages", key, "--endpoint", &ap]).expect(0);
         assert_eq!(ran.out.as_bytes(), *value, "{key}");
     }
-    // Loading the same again is harmless.
+    // Loading the same input again is harmless.
     atoll_with_input(&load, &input).expect(0);
     cluster.converged().await;
     assert_eq!(cluster.ap().keys("packages").await.len(), lines.len());
@@ -110,7 +110,7 @@ async fn commands_do_what_they_say_and_their_exit_codes_are_part_of_it() {
 
     at_us(&["link", "pause", "eu-west"]).expect(0);
     cluster.us().waits_for_link("eu-west", "paused").await;
-    // It waits for three seconds for a node, which is short for a busy machine.
+    // `atoll status` times out after three seconds, which a busy machine can exceed.
     wait_until("status shows the pause", async || {
         let ran = at_us(&["status"]).expect(0);
         check(
@@ -142,7 +142,7 @@ async fn digest_tells_unequal_regions_and_conflicts_shows_what_was_lost() {
     atoll(&["digest", "--config", config, "--wait", "60"]).expect(0);
     let ran = atoll(&["conflicts", "--json", "--endpoint", &us.url()]).expect(0);
     assert!(ran.out.contains("bG9zdCBpbiB1cw=="), "{}", ran.out);
-    // A node that does not answer is not silently left out.
+    // An unresponsive node must not be silently skipped.
     eu.kill();
     atoll(&["digest", "--config", config]).expect(1);
     wait_until("status reports the node as down", async || {

@@ -1,8 +1,8 @@
-//! Configurations and data folders that must not be used: the node says why, and touches nothing.
+//! Invalid configurations and data directories: the node reports the problem and modifies nothing.
 
 use crate::harness::{Cluster, Region, atoll};
 
-/// Starts a node that must refuse to start, and gives what it said.
+/// Asserts that the node exits with code 1 at startup and logs all of `words`.
 async fn refused(region: &Region, words: &[&str]) {
     let before = region.log().len();
     region.spawn(&[]);
@@ -114,7 +114,7 @@ async fn a_data_folder_of_somebody_else_is_refused_and_left_alone() {
     us.edit_config(|text| text.replace("partitions = 16", "partitions = 64"));
     refused(us, &["has 16 partitions", "64"]).await;
     std::fs::write(us.config(), good).unwrap();
-    // Nothing was changed: both go on as before.
+    // The failed starts changed nothing, so both nodes still work.
     us.start().await;
     eu.start().await;
     cluster.linked().await;
@@ -165,13 +165,13 @@ async fn a_node_of_another_region_and_one_without_certificates_are_refused() {
     arguments("us-east", "mars-1")
         .expect(1)
         .says(&["no node mars-1", "us-east-1"]);
-    // Certificates of another cluster.
+    // The certificates belong to a different cluster.
     us.edit_config(|text| text.replace(&cluster.name, "elsewhere"));
     arguments("us-east", "us-east-1")
         .expect(1)
         .says(&["elsewhere", &cluster.name]);
     us.edit_config(|text| text.replace("elsewhere", &cluster.name));
-    // The certificate of another node, under the name of this one.
+    // Installs another node's certificate under this node's file name.
     for ending in ["pem", "key"] {
         let theirs = cluster.eu().certificates().join(format!("eu-west-1.{ending}"));
         std::fs::copy(theirs, us.certificates().join(format!("us-east-1.{ending}"))).unwrap();

@@ -1,4 +1,4 @@
-//! What clients can take from a node: connections that stand still, bodies that never come, answers that nobody reads.
+//! Resource use caused by idle connections, bodies that never arrive and unread responses.
 
 use std::time::Duration;
 
@@ -11,11 +11,11 @@ use crate::harness::{Cluster, Region, wait_until};
 
 const MIB: u64 = 1024 * 1024;
 
-/// Connections that stand still.
+/// Number of idle connections.
 const IDLE: usize = 2000;
-/// Those that send a byte each second.
+/// Number of connections that send one byte per second.
 const SLOW: usize = 200;
-/// Those that announce a body and send none.
+/// Number of connections that announce a body but never send it.
 const SILENT: usize = 50;
 
 async fn connect(node: &Region, first: &str) -> TcpStream {
@@ -24,7 +24,7 @@ async fn connect(node: &Region, first: &str) -> TcpStream {
     connection
 }
 
-/// Writes, and reads what it has written.
+/// Writes `rounds` keys and reads each one back.
 async fn use_it(node: &Region, rounds: usize) {
     for round in 0..rounds {
         let key = format!("key-{round}");
@@ -35,7 +35,7 @@ async fn use_it(node: &Region, rounds: usize) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn clients_that_stand_still_stop_nobody_and_take_little() {
-    // For this end of the connections.
+    // Raises the file descriptor limit for the client side of the connections.
     let files = getrlimit(Resource::Nofile);
     let raised = Rlimit {
         current: files.maximum,
@@ -54,7 +54,7 @@ async fn clients_that_stand_still_stop_nobody_and_take_little() {
     let mut held = JoinSet::new();
     for _ in 0..SLOW {
         let mut connection = connect(node, "GET /v1/data/shop/registers/").await;
-        // Until the node has enough of it.
+        // Keeps sending until the node closes the connection.
         held.spawn(async move {
             while connection.write_all(b"k").await.is_ok() {
                 tokio::time::sleep(Duration::from_secs(1)).await;
@@ -69,7 +69,7 @@ async fn clients_that_stand_still_stop_nobody_and_take_little() {
     use_it(node, 100).await;
     let more = node.memory_bytes().saturating_sub(before);
     assert!(more < 100 * MIB, "memory grew by {} MiB", more / MIB);
-    // The slow ones are given up.
+    // The slow connections time out.
     while held.join_next().await.is_some() {}
     use_it(node, 10).await;
 }
@@ -84,7 +84,8 @@ async fn a_full_node_says_so_and_makes_room() {
         idle.push(connect(node, "").await);
     }
     let refused = wait_until("a request is rejected", async || {
-        // One more each time: the node may have counted one that was closed before.
+        // Opens another connection on each attempt, because the node's count may have included one
+        // that was already closed.
         idle.push(connect(node, "").await);
         let answer = node.try_call("GET", "/v1/data", &[], Vec::new()).await;
         let answer = answer.map_err(|error| error.to_string())?;
@@ -120,14 +121,14 @@ async fn answers_that_nobody_reads_take_a_bounded_amount_of_memory() {
         node.call("PUT", &path, value.clone()).await.expect(204);
     }
     let before = node.memory_bytes();
-    // Four at a time are put together, which a slow machine takes its time for.
+    // The node builds only four responses at a time, so slow machines need a long timeout.
     let request =
         "GET /v1/data/shop/maps/large HTTP/1.1\r\nHost: localhost\r\nAtoll-Timeout-Ms: 60000\r\n\r\n";
     let mut unread = Vec::new();
     for _ in 0..60 {
         unread.push(connect(node, request).await);
     }
-    // All are answered or refused.
+    // Every request either succeeds or is rejected.
     let mut refused = 0;
     for connection in &mut unread {
         let mut status = [0; 12];
@@ -137,7 +138,7 @@ async fn answers_that_nobody_reads_take_a_bounded_amount_of_memory() {
     assert!((1..60).contains(&refused), "{refused} of 60");
     let more = node.memory_bytes().saturating_sub(before);
     assert!(more < 600 * MIB, "memory grew by {} MiB", more / MIB);
-    // What is small and what is written go on.
+    // Writes and small reads still succeed.
     use_it(node, 10).await;
     drop(unread);
     wait_until("large reads succeed again", async || {

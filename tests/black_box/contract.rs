@@ -1,4 +1,5 @@
-//! What clients write comes back as it was written, with the headers of the contract. What is refused, the tests of `src/api` say.
+//! Keys and values round-trip unchanged, with the documented response headers. The tests in
+//! `src/api` cover rejected requests.
 
 use serde_json::json;
 

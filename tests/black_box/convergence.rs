@@ -1,4 +1,4 @@
-//! All regions write to the same keys at the same time and end with the same data, nothing lost silently.
+//! Regions that write to the same keys concurrently converge without silently losing data.
 
 use serde_json::json;
 

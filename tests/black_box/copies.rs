@@ -1,5 +1,5 @@
-//! A region with more nodes than copies: each node holds its share, any of them answers everything, and shares move when nodes come
-//! and go.
+//! Regions with more nodes than the replication factor. Each node holds a subset of the partitions
+//! but serves any request, and replicas move when membership changes.
 
 use std::sync::Arc;
 
@@ -10,7 +10,7 @@ const PARTITIONS: usize = 16;
 const COPIES: usize = 3;
 const KEYS: usize = 64;
 
-/// Partitions of which a node has a copy, as it shows.
+/// Returns the number of partition replicas on the node, according to its metrics.
 async fn held(node: &Region) -> usize {
     let metrics = node.call("GET", "/metrics", "").await.expect(200).text();
     let line = metrics
@@ -20,8 +20,8 @@ async fn held(node: &Region) -> usize {
     count.unwrap_or_else(|| panic!("{metrics}")).parse().unwrap()
 }
 
-/// Waits until the nodes hold as many copies together as there should be: each node the partition with the configurations, and of
-/// the others three each.
+/// Waits until every node holds the configuration partition and every other partition has three
+/// replicas. Returns the replica count of each node.
 async fn share(nodes: &[Arc<Region>]) -> Vec<usize> {
     let expected = (PARTITIONS - 1) * COPIES + nodes.len();
     wait_until("replicas are distributed across all nodes", async || {
@@ -29,7 +29,8 @@ async fn share(nodes: &[Arc<Region>]) -> Vec<usize> {
         for node in nodes {
             shares.push(held(node).await);
         }
-        // The sum alone is right, too, when a node has come that has only the partition with the configurations.
+        // Checking the total is not enough: it also matches while a new node holds only the
+        // configuration partition.
         let is_shared = shares.iter().all(|share| (2..PARTITIONS).contains(share));
         let is_whole = shares.iter().sum::<usize>() == expected;
         check(is_shared && is_whole, format!("{shares:?}")).map(|()| shares)
@@ -37,7 +38,7 @@ async fn share(nodes: &[Arc<Region>]) -> Vec<usize> {
     .await
 }
 
-/// Any node answers everything, from what it has or by another one.
+/// Asserts that every node serves every key, either locally or by forwarding.
 async fn all_have_all(nodes: &[Arc<Region>]) {
     for node in nodes {
         for key in 0..KEYS {
@@ -79,7 +80,7 @@ async fn nodes_hold_their_share_and_answer_everything() {
     all_have_all(first).await;
     cluster.converged_among(&[0, 1, 2, 3]).await;
 
-    // The fifth takes over copies, which others give up.
+    // The fifth node takes over replicas from the other nodes.
     for node in first {
         node.edit_config(|_| all.clone());
         let url = node.url();
@@ -91,7 +92,7 @@ async fn nodes_hold_their_share_and_answer_everything() {
     assert!(of_five[..4].iter().sum::<usize>() < of_four.iter().sum::<usize>());
     all_have_all(nodes).await;
 
-    // A node that is lost takes nothing with it.
+    // Losing a node loses no data.
     nodes[1].kill();
     let left = [0, 2, 3, 4].map(|place| Arc::clone(&nodes[place]));
     takes_writes(&left[3]).await;

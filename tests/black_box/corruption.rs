@@ -1,4 +1,5 @@
-//! Damaged files: what a crash leaves is recovered and reported, what only a broken disk does is refused by name.
+//! Corrupt files. Torn writes from a crash are recovered and reported. Disk corruption causes an
+//! error that identifies the file.
 
 use std::fs;
 use std::ops::ControlFlow;
@@ -15,10 +16,10 @@ use crate::harness::{Cluster, Load, Region, atoll, check, wait_until};
 use crate::metrics::{metrics, value};
 use crate::nodes::changed;
 
-/// Small enough that files are written soon.
+/// Configures a small memtable so that SST files are written early.
 const SMALL_TABLES: &str = "[storage]\nmemtable_bytes = 1048576\n";
 
-/// The database's files with this ending, oldest first.
+/// Returns the database files with the given extension, oldest first.
 fn files(region: &Region, ending: &str) -> Vec<PathBuf> {
     let entries = fs::read_dir(region.data().join("db")).unwrap();
     let mut paths: Vec<_> = entries
@@ -44,7 +45,7 @@ fn flip(path: &PathBuf, offset: u64) {
     file.write_all_at(&[byte[0] ^ 0x10], offset).unwrap();
 }
 
-/// Bytes that do not compress, different for each number.
+/// Returns incompressible bytes seeded by `number`.
 fn noise(number: u32, length: usize) -> Vec<u8> {
     let mut state = u64::from(number).wrapping_mul(0x9e37_79b9_7f4a_7c15) | 1;
     (0..length)
@@ -84,20 +85,20 @@ async fn a_torn_end_of_the_log_is_recovered_and_reported() {
     assert_eq!(us.get("early").await.unwrap(), b"v");
     us.put("after", "v").await;
     let digest = cluster.converged().await;
-    // Its own changes of before are those of another replica now.
+    // The region's earlier changes now belong to a different replica ID.
     let vector = digest["vector"].to_string();
     assert!(vector.contains("us-east@"), "{vector}");
     for region in cluster.regions() {
         assert_eq!(region.get("after").await.unwrap(), b"v");
         assert_eq!(region.conflicts().await.len(), 0, "{}", region.id);
     }
-    // The next start goes on in this life.
+    // The next restart keeps the new incarnation.
     us.kill();
     us.start().await;
     assert_eq!(us.status().await["incarnation"], incarnation);
     us.put("after", "w").await;
     cluster.converged().await;
-    // What was cut off was acknowledged; where another region had it already, it is back.
+    // The truncated write was acknowledged. It is recovered only if it had reached another region.
     assert!(acknowledged.rounds() > 0);
     cluster.stop_and_verify().await;
 }
@@ -119,7 +120,7 @@ async fn a_flipped_byte_in_the_middle_of_the_log_is_refused_by_name() {
     assert!(failed.log.contains(name), "{name} in {}", failed.log);
     let ran = atoll(&["verify", "--data", us.data().to_str().unwrap()]);
     ran.expect(1).says(&[name]);
-    // The byte put right, all is there.
+    // Restoring the byte makes all data readable again.
     flip(&log, length / 2);
     us.start().await;
     for number in 0..40 {
@@ -168,7 +169,7 @@ async fn a_flipped_byte_in_a_table_is_never_served() {
             }
         }
     }
-    // The others are not concerned.
+    // The other regions are unaffected.
     cluster.eu().put("k0", "new").await;
     cluster.converged_among(&[1, 2]).await;
 }
@@ -230,7 +231,8 @@ async fn verify_finds_a_row_that_was_changed_behind_the_nodes_back() {
     verify().expect(0);
 }
 
-/// Changes some of the registers `k0` to `k49` on the disk of a node that is stopped; the digest of their partitions knows of it or not.
+/// Corrupts the first `count` of the registers `k0` to `k49` on a stopped node. If `is_in_digest`
+/// is set, also updates the partition digests to match.
 fn make_wrong(data: &Path, count: usize, is_in_digest: bool) {
     let keys: Vec<String> = (0..count).map(|number| format!("k{number}")).collect();
     let mut arguments = vec!["damage", "--data", data.to_str().unwrap(), "shop"];
@@ -239,7 +241,7 @@ fn make_wrong(data: &Path, count: usize, is_in_digest: bool) {
     atoll(&arguments).expect(0);
 }
 
-/// Raises the only counter on the disk of a node that is stopped.
+/// Increases the only counter in a stopped node's store.
 fn raise_counter(data: &Path, by: u64) {
     let (store, _) = RocksStore::open(data, RocksConfig::default()).unwrap();
     let mut set = WriteSet::new();
@@ -257,7 +259,7 @@ fn raise_counter(data: &Path, by: u64) {
     store.write(&[set], Durability::Synced).unwrap();
 }
 
-/// Everything that `make_wrong` has changed is right again, and the ledger has what it was.
+/// Asserts that the rows changed by `make_wrong` are repaired and recorded in the conflict log.
 async fn is_right(region: &Region, repaired: usize) {
     for number in 0..50 {
         let right = format!("right {number}").into_bytes();
@@ -268,7 +270,8 @@ async fn is_right(region: &Region, repaired: usize) {
     assert!(conflicts.iter().all(|conflict| conflict["reason"] == "repaired"));
 }
 
-/// Has a node read all its rows until that ends like this. What another region sends late is left to the next round.
+/// Repeats a scrub until it exits with `code` and prints `words`. Retries are needed because late
+/// responses from other regions are deferred to the next round.
 async fn scrubbed(region: &Region, code: i32, words: &str) {
     let url = region.url();
     wait_until(words, async || {
@@ -297,7 +300,8 @@ async fn a_row_that_has_changed_on_the_disk_is_repaired_from_another_region() {
     is_right(eu, 3).await;
     cluster.converged().await;
 
-    // Somebody adds to a counter before it is found, and all regions have a wrong value.
+    // Incrementing a corrupt counter before a scrub detects it spreads the wrong value to all
+    // regions.
     assert_eq!(eu.add("stock", 5).await, 5);
     eu.stop().await;
     raise_counter(&eu.data(), 100);
@@ -324,7 +328,7 @@ async fn a_region_that_differs_takes_the_rows_of_the_others_or_of_the_one_that_i
     make_wrong(&eu.data(), 3, true);
     eu.start().await;
     cluster.linked().await;
-    // Clients write meanwhile, and only another region looks.
+    // Runs the scrub under write load, and only in an intact region.
     let load = Load::start(us, "busy", 3);
     us.call("POST", "/v1/cluster/scrub", "").await.expect(202);
     wait_until("eu-west repairs its rows from the other regions", async || {
@@ -341,7 +345,8 @@ async fn a_region_that_differs_takes_the_rows_of_the_others_or_of_the_one_that_i
     is_right(eu, 3).await;
     cluster.converged().await;
 
-    // A region that cannot take the rows says so, also while another one is waited for.
+    // A region that cannot fetch the rows reports the failure, even while the command is waiting
+    // for another region.
     scrubbed(ap, 0, "no corruption found").await;
     ap.pause_all().await;
     scrubbed(ap, 0, "not compared with region eu-west").await;
@@ -355,7 +360,7 @@ async fn a_region_that_differs_takes_the_rows_of_the_others_or_of_the_one_that_i
     ap.resume_all().await;
     scrubbed(ap, 0, "no corruption found\n").await;
 
-    // Two regions have no majority.
+    // Two regions that disagree have no majority.
     ap.stop().await;
     eu.stop().await;
     make_wrong(&eu.data(), 2, true);
@@ -379,7 +384,8 @@ async fn the_nodes_of_a_region_repair_each_other_whichever_leads() {
             .put(&format!("k{number}"), format!("right {number}"))
             .await;
     }
-    // So many that the node leads the partitions of some, and follows in others.
+    // Corrupts enough rows to cover both partitions that the node leads and partitions that it
+    // follows.
     for (node, is_in_digest) in cluster.nodes().iter().zip([false, true]) {
         cluster.converged().await;
         node.stop().await;
@@ -415,7 +421,7 @@ async fn regions_whose_rows_are_refused_as_damaged_repair_them_at_once() {
     cluster.converged().await;
     ap.kill();
     fs::remove_dir_all(ap.data()).unwrap();
-    // The same partition is damaged in both, so that neither can give it.
+    // Corrupts the same partition in both regions, so that neither can serve as a resync source.
     for (region, key) in [us, eu].into_iter().zip(&keys) {
         region.stop().await;
         atoll(&["damage", "--data", region.data().to_str().unwrap(), "shop", key]).expect(0);

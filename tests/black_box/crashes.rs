@@ -1,4 +1,4 @@
-//! Processes that are killed at the worst moment: what was acknowledged stays, everywhere.
+//! Acknowledged writes survive in every region when processes are killed under load.
 
 use crate::harness::{Acknowledged, Cluster, Load, atoll};
 
@@ -12,7 +12,7 @@ async fn nothing_acknowledged_is_lost_when_a_region_is_killed_under_load() {
         let killed = Load::start(us, &label, 6);
         let other = Load::start(eu, &label, 2);
         killed.acknowledged(150 + 100 * round).await;
-        // A round of writes at least.
+        // Waits for at least one full round of writes.
         other.acknowledged(4).await;
         us.kill();
         let (killed, other) = (killed.finish().await, other.finish().await);
@@ -49,7 +49,7 @@ async fn all_regions_killed_at_once_come_back_with_everything() {
         for load in loads {
             all.merge(load.finish().await);
         }
-        // The last one first: nobody may depend on the order.
+        // Starts in reverse order, because recovery must not depend on the startup order.
         for region in cluster.regions().iter().rev() {
             region.start().await;
         }

@@ -1,5 +1,5 @@
-//! Deletes that meet outages, and what regions write at the same time: nothing comes back, nothing that was written later goes, and
-//! what loses is in the ledger.
+//! Deletes during outages and concurrent writes. Deleted data is not resurrected, later writes
+//! survive, and losing versions appear in the conflict log.
 
 use serde_json::{Value, json};
 
@@ -25,7 +25,7 @@ async fn a_delete_during_a_peers_outage_reaches_it_when_it_is_back() {
             .expect(204);
         us.change_set("set", &[], &["a"]).await;
         ap.change_map("map", json!({}), &["f"]).await;
-        // Others restart too while the peer is away: the delete must not live in memory only.
+        // Restarts the sender during the peer's outage to check that the delete is durable.
         us.kill();
         us.start().await;
         eu.start().await;
@@ -51,7 +51,7 @@ async fn a_delete_during_a_peers_outage_reaches_it_when_it_is_back() {
 
 const KEYS: [&str; 3] = ["deleted-last", "written-last", "written-twice"];
 
-/// Asserts that the ledger has what lost, once each.
+/// Asserts that the conflict log contains each losing version exactly once.
 async fn has_losers(region: &Region, earlier: &[Answer; 3], later: &[Answer; 3]) {
     let conflicts = region.conflicts().await;
     let expected = [
@@ -91,7 +91,7 @@ async fn what_regions_write_apart_from_each_other_is_merged_and_what_loses_is_in
         us.put(KEYS[2], b"\x00\xff".to_vec()).await,
     ];
     us.change_set("set", &[], &["added-again", "gone"]).await;
-    // A remove of what it has seen takes nothing from what it has not.
+    // A remove affects only the adds it has observed, so this concurrent add survives.
     us.change_set("set", &["removed"], &[]).await;
     us.change_map("map", json!({ "both": "us" }), &["updated", "removed"])
         .await;
@@ -115,7 +115,7 @@ async fn what_regions_write_apart_from_each_other_is_merged_and_what_loses_is_in
         assert_eq!(fields, json!({ "updated": 2, "both": "eu" }));
         has_losers(region, &earlier, &later).await;
     }
-    // What has seen the winner is no conflict.
+    // A write that has observed the winning version is not a conflict.
     let known = us.conflicts().await.len();
     ap.put(KEYS[2], "after").await;
     ap.change_set("set", &[], &["added-again", "removed"]).await;

@@ -1,4 +1,4 @@
-//! `atoll dev`: all regions in one process, for whoever tries it out.
+//! Tests `atoll dev`, which runs all regions in one process for local evaluation.
 
 use std::fs::File;
 use std::path::{Path, PathBuf};
@@ -44,7 +44,7 @@ impl Dev {
     }
 
     fn said(&self) -> String {
-        // It may be read in the middle of a character that is being written.
+        // The file may end in a partially written character.
         String::from_utf8_lossy(&std::fs::read(&self.output).unwrap()).into_owned()
     }
 
@@ -62,7 +62,7 @@ impl Dev {
 
 impl Drop for Dev {
     fn drop(&mut self) {
-        // An error means that it has ended already.
+        // An error means that the process has already exited.
         let _ = self.child.kill();
         let _ = self.child.wait();
     }
@@ -104,7 +104,8 @@ async fn dev_puts_the_distances_of_its_configuration_between_the_regions() {
     let cluster = Cluster::prepare(links).await;
     let data = cluster.folder().join("dev");
     let dev = Dev::start(&cluster, &data, &["--wan", "--wan-control", "127.0.0.1:0"]).await;
-    // The distance is never less than it should be. Where there is none, a busy machine may have added some at first.
+    // The measured latency is never below the configured value. On a link with no configured
+    // latency, a busy machine may inflate the first measurements.
     let us = cluster.us();
     us.waits_for_peer("ap-south", "with low latency", |shown| {
         shown["rtt_ms"].as_f64().is_some_and(|ms| ms < 120.0)

@@ -1,4 +1,5 @@
-//! A disk that fills up: writes are refused, reads go on, and writes come back with the space, without a restart.
+//! On a full disk, writes are rejected and reads continue. Writes resume without a restart once
+//! space is freed.
 
 use std::io::Write as _;
 use std::path::{Path, PathBuf};
@@ -8,14 +9,14 @@ use tempfile::TempDir;
 
 use crate::harness::{Cluster, Load, wait_until};
 
-/// What the node keeps free of its volume.
+/// Bytes that the node keeps free on its volume.
 const RESERVE: u64 = 8 * 1024 * 1024;
 
-/// A small volume in memory, unmounted when dropped.
+/// A small tmpfs volume, unmounted when dropped.
 struct Volume(TempDir);
 
 impl Volume {
-    /// `None`, with a message, where mounting is not permitted.
+    /// Mounts the volume. Prints a message and returns `None` if mounting is not permitted.
     fn mount(bytes: u64) -> Option<Self> {
         let folder = TempDir::new().unwrap();
         let size = format!("size={bytes}");
@@ -43,7 +44,7 @@ impl Volume {
         self.0.path()
     }
 
-    /// Writes a file until so many bytes are free, or a few less.
+    /// Grows a ballast file until at most `free_bytes` remain free, and returns its path.
     fn fill_but(&self, free_bytes: u64) -> PathBuf {
         let path = self.path().join("filler");
         let mut file = std::fs::OpenOptions::new()
@@ -61,7 +62,7 @@ impl Volume {
         path
     }
 
-    /// Writes to that file until nothing fits any more.
+    /// Grows the ballast file until the volume is full.
     fn fill(&self) {
         let path = self.path().join("filler");
         let error = std::fs::OpenOptions::new()
@@ -76,7 +77,7 @@ impl Volume {
 
 impl Drop for Volume {
     fn drop(&mut self) {
-        // Lazily: on a failure a process may still be there.
+        // Unmounts lazily, because a process may still be using the volume after a test failure.
         let _ = Command::new("umount").arg("-l").arg(self.path()).status();
     }
 }
@@ -99,8 +100,8 @@ async fn writes_on_a_full_disk_are_refused_and_come_back_without_a_restart() {
     for round in 0..2 {
         let load = Load::start(us, &format!("round{round}"), 4);
         load.acknowledged(200).await;
-        // Half of the reserve is left, and more than the load can write before the node looks at the volume again: the disk
-        // is full for writes and not yet for the store.
+        // Leaves half of the reserve, which is more than the load can write before the next disk
+        // space check. Client writes are rejected, but the store does not run out of space yet.
         let filler = volume.fill_but(RESERVE / 2);
         let refusal = wait_until("writes are rejected", async || {
             let answer = us.call("PUT", "/v1/data/shop/registers/full", "x").await;
@@ -113,10 +114,11 @@ async fn writes_on_a_full_disk_are_refused_and_come_back_without_a_restart() {
         .await;
         let refusal = refusal.problem(503, "unavailable");
         assert!(refusal.text().contains("free"), "{}", refusal.text());
-        // Two rounds of its four clients, so that members are among what was refused.
+        // Waits for two rejections per client on average, so that the rejected writes include set
+        // members.
         load.refused(8).await;
         volume.fill();
-        // Reads go on, and it says what is wrong.
+        // Reads continue, and the node reports the problem.
         assert_eq!(us.get("k").await.unwrap(), b"before");
         assert!(us.keys("shop").await.contains(&"k".to_owned()));
         us.call("GET", "/health/live", "").await.expect(200);
@@ -130,10 +132,10 @@ async fn writes_on_a_full_disk_are_refused_and_come_back_without_a_restart() {
         })
         .await;
         us.waits_for_state("unhealthy").await;
-        // The others are not concerned; what they write waits.
+        // The other regions are unaffected. Their writes reach us-east later.
         eu.put("elsewhere", round.to_string()).await;
         cluster.converged_among(&[1, 2]).await;
-        // Refused writes go on being refused while there is load.
+        // Writes keep being rejected for as long as the load runs.
         let acknowledged = load.finish().await;
         assert!(!acknowledged.refused.is_empty());
         std::fs::remove_file(filler).unwrap();

@@ -1,4 +1,5 @@
-//! Garbage on the QUIC port: from anybody as datagrams, and from a node of the cluster as frames. The node goes on.
+//! A node survives malformed input on its QUIC port: datagrams from any sender, and frames from an
+//! authenticated peer.
 
 use std::net::{Ipv4Addr, SocketAddr, UdpSocket};
 use std::sync::Arc;
@@ -15,7 +16,7 @@ use rustls::time_provider::DefaultTimeProvider;
 
 use crate::harness::{Cluster, Region, check, wait_until};
 
-/// Connects as the node `by`, with its certificate, by QUIC alone.
+/// Opens a raw QUIC connection using the certificate of `by`.
 async fn connect(cluster: &Cluster, by: &Region, to: &Region) -> Connection {
     let files = CertificateFolder::new(by.certificates()).node(by.node().parse().unwrap());
     let certificates = NodeCertificates::load(&files, SystemTime::now()).unwrap();
@@ -30,10 +31,11 @@ async fn connect(cluster: &Cluster, by: &Region, to: &Region) -> Connection {
     endpoint.connect(address, &name).unwrap().await.unwrap()
 }
 
-/// Sends bytes on a new stream, and gives the number and the reason with which the node closes the connection.
+/// Sends `bytes` on a new stream and returns the code and reason with which the node closes the
+/// connection.
 async fn send(connection: &Connection, bytes: &[u8]) -> (u64, String) {
     let (mut sender, _receiver) = connection.open_bi().await.unwrap();
-    // The node may close the connection before it has read all.
+    // The node may close the connection before it has read everything.
     let _ = sender.write_all(bytes).await;
     let closed = tokio::time::timeout(crate::harness::DEADLINE, connection.closed());
     match closed.await.expect("the node closes the connection") {
@@ -50,7 +52,8 @@ fn frame(payload: &[u8]) -> Vec<u8> {
     [&length.to_le_bytes()[..], payload].concat()
 }
 
-/// What contradicts the certificate of eu-west, or this cluster; and why it is refused.
+/// Returns hello messages that do not match eu-west's certificate or this cluster, each with its
+/// expected rejection reason.
 fn wrong_hellos(cluster: &Cluster) -> [(Introduction, &'static str); 3] {
     let honest = Introduction {
         protocol_min: PROTOCOL_VERSION,
@@ -89,7 +92,7 @@ async fn what_a_node_of_the_cluster_says_wrongly_closes_its_connection_and_nothi
         (frame(b""), "protocol violation"),
         (frame(&[0xff; 100]), "protocol violation"),
         (frame(&[1]), "protocol violation"),
-        // A length that nobody allocates.
+        // A length that is too large to allocate.
         (u32::MAX.to_le_bytes().to_vec(), "exceeds the limit"),
         (too_long.to_le_bytes().to_vec(), "exceeds the limit"),
     ] {
@@ -97,14 +100,15 @@ async fn what_a_node_of_the_cluster_says_wrongly_closes_its_connection_and_nothi
         assert!(code == 3 && reason.contains(words), "{code}: {reason}");
         us.waits_for_log(words).await;
     }
-    // Half a frame, and then nothing.
+    // Sends a partial frame and then stalls.
     let half = [200, 0, 0, 0, 1, 2, 3];
     let (_, reason) = send(&connect(&cluster, eu, us).await, &half).await;
     assert!(reason.contains("no hello"), "{reason}");
 
     for (hello, words) in wrong_hellos(&cluster) {
         let bytes = frame(&Message::Hello(hello).encode());
-        // Again and again, as nodes do: us-east also tries to reach eu-west, and what it shows is what came last.
+        // Retries like a real node. Status reports only the latest error, which may come from
+        // us-east's own attempts to dial eu-west.
         wait_until("status reports the rejection reason", async || {
             let (code, reason) = send(&connect(&cluster, eu, us).await, &bytes).await;
             assert!(code == 1 && reason.contains(words), "{code}: {reason}");
@@ -136,7 +140,7 @@ async fn datagrams_of_nobody_do_no_harm() {
             })
             .collect();
         socket.send_to(&datagram, (Ipv4Addr::LOCALHOST, us.port)).unwrap();
-        // A long header of QUIC version 1, and then garbage.
+        // A QUIC version 1 long header followed by garbage.
         let initial = [&[0xc3, 0, 0, 0, 1, 8][..], &datagram].concat();
         socket.send_to(&initial, (Ipv4Addr::LOCALHOST, us.port)).unwrap();
     }

@@ -1,4 +1,4 @@
-//! The state of a region: what probes, status and metrics show of it, and what it refuses.
+//! Region health: reporting through probes, status and metrics, and load shedding.
 
 use std::sync::Arc;
 
@@ -6,8 +6,8 @@ use rustix::process::Signal;
 
 use crate::harness::{Cluster, Region, atoll, check, wait_until};
 
-/// What ends by itself lasts longer than any test, so that it can be looked at on a machine however slow; a slow disk, and
-/// peers that were stopped for the test, are no signs of their own.
+/// Health timeouts that outlast any test, so that transient states are observable on slow machines.
+/// They also keep a slow disk or deliberately stopped peers from changing the state.
 const PATIENT: &str = "[health]
 recovering_silence_ms = 600000
 recovering_stalled_ms = 600000
@@ -16,7 +16,7 @@ commit_stalled_ms = 600000
 quorum_lost_ms = 3600000
 ";
 
-/// Writes with a priority; gives the answer's status, and when to try again.
+/// Writes with the given priority and returns the status code and `Retry-After` header.
 async fn put_with_priority(region: &Arc<Region>, priority: &str) -> (u16, String) {
     let headers = [("Atoll-Priority", priority)];
     let answer = region
@@ -35,7 +35,7 @@ async fn a_region_that_starts_alone_serves_and_asks_for_traffic_only_after_a_whi
     for region in cluster.regions() {
         region.stop().await;
     }
-    // First one that waits for longer than this test, then one that waits for a moment.
+    // Starts with a recovery timeout that outlasts the test, then restarts with a short one.
     us.start().await;
     let probe = us.call("GET", "/health/region", "").await.expect(503).json();
     assert_eq!(probe["state"], "recovering");
@@ -76,7 +76,7 @@ async fn the_first_region_of_a_new_cluster_takes_traffic_at_once_when_it_is_told
 async fn a_region_that_comes_back_to_its_peers_is_healthy_when_it_has_caught_up() {
     let cluster = Cluster::start_with(PATIENT).await;
     let (us, eu) = (cluster.us(), cluster.eu());
-    // A region that has nothing yet takes traffic at once; this one has something.
+    // An empty region accepts traffic immediately, so write some data first.
     us.put("first", "v").await;
     cluster.converged().await;
     eu.waits_for_state("healthy").await;
@@ -98,13 +98,13 @@ async fn a_region_that_comes_back_to_its_peers_is_healthy_when_it_has_caught_up(
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_degraded_region_refuses_what_can_wait_and_serves_the_rest() {
-    // Each node decides for itself, and one is asked here.
+    // Uses single-node regions because each node evaluates its health independently.
     let cluster = Cluster::builder().nodes(1).tables(PATIENT).start().await;
     let (us, ap) = (cluster.us(), cluster.ap());
     us.put("k", "before").await;
     cluster.converged().await;
     ap.stop().await;
-    // Once degraded it stays so for as long as the test lasts.
+    // Keeps the region degraded for the rest of the test.
     ap.edit_config(|text| text.replace(PATIENT, &format!("{PATIENT}calm_ms = 600000\n")));
     ap.start_with(&["--clock-offset-ms", "600000"]).await;
     let shown = ap.waits_for_state("degraded").await;
@@ -115,9 +115,9 @@ async fn a_degraded_region_refuses_what_can_wait_and_serves_the_rest() {
     assert_eq!(put_with_priority(ap, "low").await, (503, "600".to_owned()));
     assert_eq!(put_with_priority(ap, "normal").await.0, 204);
     ap.call("GET", "/health/region", "").await.expect(200);
-    // Its own clock is right.
+    // The clock in us-east is correct.
     us.waits_for_state("healthy").await;
-    // Lag is put into its histogram once a second.
+    // The lag histogram is updated once per second.
     let metrics = wait_until("lag has been measured", async || {
         let metrics = ap.call("GET", "/metrics", "").await.expect(200).text();
         let is_there = metrics.contains("atoll_link_lag_distribution_seconds_bucket");
@@ -136,12 +136,12 @@ async fn a_degraded_region_refuses_what_can_wait_and_serves_the_rest() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_node_that_is_to_stop_serves_until_balancers_have_noticed() {
-    // Longer than the test: a second signal ends it.
+    // The drain period outlasts the test. A second signal interrupts it.
     let builder = Cluster::builder().regions(1).nodes(1);
     let cluster = builder.tables("[http]\ndrain_ms = 600000\n").start().await;
     let us = cluster.us();
     let url = us.url();
-    // A probe waits for two seconds, which is short for a busy machine.
+    // A probe times out after two seconds, which a busy machine can exceed.
     let probes = async |probe: &str, code: i32, words: &[&str]| {
         wait_until(&format!("the {probe} probe reports {words:?}"), async || {
             let ran = atoll(&["health", probe, "--endpoint", &url]);
@@ -161,7 +161,7 @@ async fn a_node_that_is_to_stop_serves_until_balancers_have_noticed() {
     probes("live", 1, &[]).await;
     us.start().await;
     assert_eq!(us.get("k").await, Some(b"still".to_vec()));
-    // Whoever sits before it does not wait for balancers.
+    // SIGINT is interactive, so it skips the drain period.
     us.signal(Signal::INT);
     assert_eq!(us.wait_for_end().await.code(), Some(0));
 }

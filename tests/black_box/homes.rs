@@ -1,4 +1,5 @@
-//! Home regions between real processes that are 100 ms apart: the first one, hand-over, and what force leaves behind.
+//! Home regions with 100 ms of round-trip latency between regions: initial assignment, handover and
+//! forced failover.
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
@@ -14,7 +15,8 @@ async fn configure(region: &Region, settings: Value) -> Answer {
     ask(region, "PUT", "shop", &[], &settings.to_string()).await
 }
 
-/// Sets a first home, about which ap-south decides, and waits until all regions know it.
+/// Assigns the initial home region, which ap-south arbitrates, and waits until all regions report
+/// it.
 async fn set_home(cluster: &Cluster, settings: Value) {
     let body = settings.to_string();
     ask_afar(cluster.us(), "PUT", "shop", &[], &body)
@@ -25,7 +27,7 @@ async fn set_home(cluster: &Cluster, settings: Value) {
     }
 }
 
-/// Waits until a region knows who the home is.
+/// Waits until `region` reports `home` as the home region.
 async fn knows_home(region: &Region, home: &str) {
     wait_until("the region reports the home region", async || {
         let answer = ask(region, "GET", "shop", &[], "").await.json();
@@ -42,7 +44,7 @@ async fn strong_is_one_register_for_clients_in_all_regions() {
         .await
         .problem(400, "invalid_request");
     set_home(&cluster, json!({"home_region": "us-east"})).await;
-    // Three clients want to be the first, one in each region.
+    // Three clients, one per region, race to create the register.
     let absent = [STRONG, ("If-None-Match", "*")];
     let mut statuses = Vec::new();
     let (us, eu, ap) = tokio::join!(
@@ -69,12 +71,13 @@ async fn a_home_is_handed_over_with_all_that_it_has_written_and_moved_by_force_w
     cluster.linked().await;
     let ap = cluster.ap();
     set_home(&cluster, json!({"home_region": "us-east", "mode": "home_writes"})).await;
-    // Sent to ap at the default level, made at home.
+    // A write sent to ap-south at the default consistency level is executed in the home region.
     let written = ask_afar(ap, "POST", "shop/counters/n", &[], r#"{"add": 1}"#)
         .await
         .expect(200);
     assert_eq!(written.header("atoll-region"), "us-east");
-    // A client in ap counts while the home moves from us to eu and back; the change may be asked for anywhere.
+    // A client in ap-south increments while the home moves from us-east to eu-west and back. Any
+    // region can request the move.
     let (mut counted, mut unknown) = (1, 0);
     for home in ["eu-west", "us-east"] {
         let moving = wait_until("the home region has moved", async || {
@@ -107,7 +110,7 @@ async fn a_home_is_handed_over_with_all_that_it_has_written_and_moved_by_force_w
     moves_by_force(&cluster).await;
 }
 
-/// The home is lost, and another region takes its place.
+/// Kills the home region and forces a failover to another region.
 async fn moves_by_force(cluster: &Cluster) {
     let (us, eu) = (cluster.us(), cluster.eu());
     us.kill();
@@ -126,13 +129,13 @@ async fn moves_by_force(cluster: &Cluster) {
         .expect(200);
     us.start().await;
     cluster.converged_among(&[1, 2]).await;
-    // What was overruled is told in every region, also in the one that was away.
+    // Every region logs the overruled configuration, including the region that was down.
     for region in cluster.regions() {
         overruled_home(region, "us-east").await;
     }
 }
 
-/// Waits until a region's ledger has the configuration that was overruled, of this home.
+/// Waits until the region's conflict log contains the overruled configuration for `home`.
 async fn overruled_home(region: &Region, home: &str) {
     wait_until(
         "the conflict log contains the overruled configuration",
@@ -156,7 +159,8 @@ async fn overruled_home(region: &Region, home: &str) {
 async fn a_first_home_can_be_used_at_once_where_it_was_asked_for() {
     let (cluster, _wan) = apart().await;
     cluster.linked().await;
-    // The first region by name, ap-south, decides; the client is in eu-west, the home in us-east.
+    // ap-south arbitrates because its name sorts first. The client is in eu-west and the home is
+    // us-east.
     let (home, mut number) = (json!({"home_region": "us-east"}).to_string(), 0);
     for _ in 0..5 {
         wait_until("both regions are reachable", async || {
@@ -187,8 +191,8 @@ async fn two_regions_that_set_a_first_home_at_the_same_time_set_one() {
     .await;
 }
 
-/// Sets a first home in two regions at the same time. An error if one request was over when the other began: then the
-/// home was handed over, as it may be.
+/// Assigns an initial home region from two regions concurrently. Returns an error if a link was
+/// lost or the requests did not overlap, in which case the second was a valid handover.
 async fn set_twice(cluster: &Cluster, namespace: &str) -> Result<(), String> {
     let set = async |region: &Region, home: &str| {
         let settings = json!({"home_region": home}).to_string();
@@ -199,7 +203,8 @@ async fn set_twice(cluster: &Cluster, namespace: &str) -> Result<(), String> {
     let mut statuses = [one.status, other.status];
     statuses.sort_unstable();
     let said = format!("{} {}", one.text(), other.text());
-    // The second finds a home that another region decides about, or that somebody has just changed what it has read.
+    // The second request finds either that another region now controls the home assignment, or that
+    // the configuration changed after it was read.
     assert!(
         statuses[0] == 200 && [200, 409, 503].contains(&statuses[1]),
         "{said}"
@@ -239,7 +244,8 @@ async fn without_the_region_that_decides_a_first_home_takes_force() {
     cluster.ap().stop().await;
     wait_until("us-east detects that ap-south is down", async || {
         let refused = configure(cluster.us(), json!({"home_region": "us-east"})).await;
-        // A request that was on its way when ap stopped is told that it was not answered.
+        // A request that was in flight when ap-south stopped fails with a different error, so
+        // retry.
         let says = |words: &str| refused.json()["detail"].as_str().unwrap().contains(words);
         let is_said = refused.status == 503 && says("ap-south") && says("\"force\": true");
         check(is_said, refused.text())

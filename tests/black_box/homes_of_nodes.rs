@@ -1,5 +1,6 @@
-//! Homes of regions of three nodes: handed over under load, asked of any node, while leaders are killed. What was acknowledged at
-//! `strong` is at every later home, and nobody reads what is older than it.
+//! Home handover between three-node regions, requested through any node, under load and while
+//! leaders are killed. Writes acknowledged at `strong` must reach every later home region, and
+//! reads must never be stale.
 
 use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicBool, AtomicI64, Ordering};
@@ -10,31 +11,31 @@ use serde_json::json;
 
 use crate::harness::{Answer, Cluster, Region, check, wait_until};
 
-/// Each of another partition, as far as chance wants it.
+/// Number of registers. Most of them hash to different partitions.
 const REGISTERS: usize = 8;
 const CLIENTS: usize = 6;
-/// Clients that are kept waiting go to another node.
+/// The short timeout makes blocked clients move on to another node.
 const HEADERS: [(&str, &str); 2] = [("atoll-consistency", "strong"), ("atoll-timeout-ms", "4000")];
-/// As the headers say.
+/// Must match the timeout in `HEADERS`.
 const TIMEOUT_MS: u64 = 4000;
 
 fn path(register: usize) -> String {
     format!("/v1/data/shop/registers/r{register}")
 }
 
-/// Registers that clients count up, each step resting on what was read.
+/// Tracks registers that clients increment with compare-and-set.
 #[derive(Default)]
 struct Counted {
-    /// The highest number that was acknowledged, of each register.
+    /// Highest acknowledged value of each register.
     acknowledged: [AtomicI64; REGISTERS],
-    /// Each number of each register was acknowledged once.
+    /// All acknowledged `(register, value)` pairs. Each must be acknowledged only once.
     all: Mutex<BTreeSet<(usize, i64)>>,
     reads: AtomicI64,
     unknown: AtomicI64,
 }
 
 impl Counted {
-    /// Reads a register and writes the next number to it, each at some node.
+    /// Reads a register and conditionally writes the next value, on nodes selected by `turn`.
     async fn step(&self, nodes: &[Arc<Region>], turn: usize) {
         let register = turn % REGISTERS;
         let (reader, writer) = (&nodes[turn * 5 % nodes.len()], &nodes[turn * 7 % nodes.len()]);
@@ -52,7 +53,7 @@ impl Counted {
             503 | 504 => return check_told_late(&read, begun),
             _ => panic!("{}", read.text()),
         };
-        // What is acknowledged before a read begins is seen by it, at whichever home.
+        // A read must observe every write acknowledged before it started, even across a handover.
         assert!(
             number >= before,
             "r{register} returned {number} on {} after {before} was acknowledged",
@@ -85,10 +86,11 @@ impl Counted {
     }
 }
 
-/// What finds that the home has moved is done again: nobody is told of it before the time of the request is over.
+/// Asserts that a home move is reported to the client only once the request times out. Until then,
+/// nodes must retry internally.
 fn check_told_late(answer: &Answer, begun: Instant) {
     let is_told = !answer.header("atoll-home-moved").is_empty();
-    // On the way from node to node a few milliseconds are kept back.
+    // Each forwarding hop reserves a few milliseconds of the timeout.
     let is_late = begun.elapsed() >= Duration::from_millis(TIMEOUT_MS - 500);
     assert!(!is_told || is_late, "{}", answer.text());
 }
@@ -97,7 +99,7 @@ fn is_unknown(answer: &Answer) -> bool {
     answer.status != 412 && answer.json()["committed_locally"] != false
 }
 
-/// Moves the home, asking one node after the other, until one says that it is there.
+/// Moves the home region, trying each node in turn until one reports success.
 async fn moved(nodes: &[Arc<Region>], turn: usize, home: &str) {
     let wanted = json!({"home_region": home}).to_string().into_bytes();
     let mut turn = turn;
@@ -143,7 +145,7 @@ async fn homes_of_three_nodes_move_under_load_while_their_nodes_are_killed() {
             0 => ("us-east", "eu-west"),
             _ => ("eu-west", "us-east"),
         };
-        // Someone leads there, and has writes under way.
+        // Ensures that the current home region has leaders and in-flight writes.
         let before = so_far();
         wait_until("clients make progress", async || {
             check(so_far() > before + 20, format!("{} of {before}", so_far()))
@@ -151,7 +153,7 @@ async fn homes_of_three_nodes_move_under_load_while_their_nodes_are_killed() {
         .await;
         let lost = &cluster.nodes_of(from)[round / 2];
         match round % 3 {
-            // The old home loses leaders in the middle of it.
+            // The old home region loses leaders during the handover.
             0 => {
                 let killing = async {
                     tokio::time::sleep(Duration::from_millis(30)).await;
@@ -160,13 +162,13 @@ async fn homes_of_three_nodes_move_under_load_while_their_nodes_are_killed() {
                 tokio::join!(moved(&nodes, round, to), killing);
                 lost.start().await;
             }
-            // It has lost some already.
+            // The old home region loses leaders before the handover.
             1 => {
                 lost.kill();
                 moved(&nodes, round, to).await;
                 lost.start().await;
             }
-            // They go elsewhere in order, and come back.
+            // A graceful restart transfers leadership away and back during the handover.
             _ => {
                 let restarting = async {
                     lost.stop().await;

@@ -1,5 +1,5 @@
-//! HTTPS for clients: commands and a client that is not ours, a certificate that is renewed, and clients that do not finish or do not
-//! know.
+//! HTTPS for clients: the CLI and curl, certificate renewal, stalled handshakes and misconfigured
+//! clients.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -15,7 +15,7 @@ use tokio::net::TcpStream;
 
 use crate::harness::{Cluster, DEADLINE, Ran, Region, atoll, atoll_with_input, check, wait_until};
 
-/// Makes an authority, if the folder has none, and a certificate for 127.0.0.1.
+/// Issues a certificate for 127.0.0.1, first creating a CA if the directory has none.
 fn issue(cluster: &Cluster, folder: &Path) {
     let dir = folder.to_str().unwrap();
     if !folder.join("ca.pem").exists() {
@@ -24,7 +24,7 @@ fn issue(cluster: &Cluster, folder: &Path) {
     atoll(&["certs", "https", "--host", "127.0.0.1", "--dir", dir]).expect(0);
 }
 
-/// Gives the node the certificate of a folder.
+/// Installs the HTTPS certificate from `folder` on the node.
 fn copy(folder: &Path, node: &Region) {
     for file in ["https.key", "https.pem"] {
         std::fs::copy(folder.join(file), node.certificates().join(file)).unwrap();
@@ -35,14 +35,14 @@ fn url(node: &Region) -> String {
     node.url().replace("http:", "https:")
 }
 
-/// Runs a command at the node, as who trusts these authorities.
+/// Runs a command against the node, trusting the CAs in `authorities`.
 fn at(node: &Region, authorities: &Path, arguments: &[&str]) -> Ran {
     let (url, authorities) = (url(node), authorities.to_str().unwrap());
     let arguments = [arguments, &["--endpoint", &url, "--ca", authorities]].concat();
     tokio::task::block_in_place(|| atoll(&arguments))
 }
 
-/// us-east alone serves, by HTTPS; with its authority.
+/// Starts only us-east, with HTTPS. Returns the cluster and the path of the CA certificate.
 async fn start() -> (Cluster, PathBuf) {
     let cluster = Cluster::prepare("[https]\n").await;
     let certificates = cluster.folder().join("certs");
@@ -72,7 +72,7 @@ async fn commands_and_other_clients_are_served_and_others_told_why_not() {
     let (url, ca) = (url(us), authority.to_str().unwrap());
     let load = ["load", "-", "--namespace", "shop", "--endpoint", &url, "--ca", ca];
     atoll_with_input(&load, b"a\t1\nb\t2\n").expect(0);
-    // The configuration says that it is HTTPS.
+    // These commands infer HTTPS from the configuration.
     let config = us.config();
     let config = ["--config", config.to_str().unwrap(), "--ca", ca];
     let health = ["health", "ready", "--node", "us-east-1"];
@@ -107,7 +107,8 @@ async fn commands_and_other_clients_are_served_and_others_told_why_not() {
     us.stop().await;
 }
 
-/// Writes on connections that are kept, until it is stopped. Each request has to be answered at the first try; how many there were.
+/// Writes over keep-alive connections until stopped and returns the number of writes. Every request
+/// must succeed on the first attempt.
 async fn write_without_retries(url: String, authorities: PathBuf, is_stopped: Arc<AtomicBool>) -> u64 {
     let tls = ClientTls::new("127.0.0.1", Some(&authorities)).unwrap();
     let client = http_client(Some(tls), DEADLINE);
@@ -125,7 +126,7 @@ async fn write_without_retries(url: String, authorities: PathBuf, is_stopped: Ar
 async fn a_certificate_is_renewed_and_no_request_is_lost() {
     let (cluster, authority) = start().await;
     let us = cluster.us();
-    // Of another authority: so clients can tell which one the node shows.
+    // Uses a different CA so that clients can distinguish the two certificates.
     let other = cluster.folder().join("other");
     issue(&cluster, &other);
     let both = cluster.folder().join("both.pem");
@@ -135,7 +136,7 @@ async fn a_certificate_is_renewed_and_no_request_is_lost() {
     let writing = write_without_retries(url(us), both.clone(), Arc::clone(&is_stopped));
     let writing = tokio::spawn(writing);
 
-    // Half of a file changes nothing, and is told.
+    // A truncated certificate file is logged and ignored.
     let path = us.certificates().join("https.pem");
     let good = read(&path);
     std::fs::write(&path, &good[..good.len() / 2]).unwrap();
@@ -144,7 +145,7 @@ async fn a_certificate_is_renewed_and_no_request_is_lost() {
 
     copy(&other, us);
     wait_until("the node presents the new certificate", async || {
-        // Also those who come just then are served.
+        // Clients that connect during the reload are also served.
         at(us, &both, &["put", "shop", "k", "new"]).expect(0);
         let ran = at(us, &other.join("ca.pem"), &["get", "shop", "k"]);
         check(ran.code == Some(0), ran.err)
@@ -163,13 +164,13 @@ async fn who_stops_in_the_handshake_is_given_up_and_stops_nobody() {
     let mut silent = Vec::new();
     for number in 0..200 {
         let mut connection = TcpStream::connect(("127.0.0.1", us.port)).await.unwrap();
-        // Some have begun.
+        // Half of the clients send a partial handshake.
         let begun: &[u8] = if number % 2 == 0 { &[22, 3, 1, 2] } else { &[] };
         connection.write_all(begun).await.unwrap();
         silent.push(connection);
     }
     at(us, &authority, &["get", "shop", "k"]).expect(0);
-    // Long before a connection is closed that is only idle.
+    // The handshake timeout is much shorter than the idle timeout.
     for mut connection in silent {
         let mut last_words = Vec::new();
         let ended = tokio::time::timeout(DEADLINE, connection.read_to_end(&mut last_words));

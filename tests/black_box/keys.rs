@@ -1,4 +1,5 @@
-//! Who may use a cluster: nodes that others reach ask for keys, and keys end everywhere.
+//! Authentication: externally reachable nodes require access keys, and revocation takes effect in
+//! all regions.
 
 use std::path::{Path, PathBuf};
 
@@ -8,13 +9,13 @@ use serde_json::Value;
 use crate::harness::{Cluster, Ran, Region, atoll, atoll_command, check, ran, wait_until};
 use crate::metrics::value;
 
-/// Runs a command as whoever has the cluster's `auth.key`.
+/// Runs a command authenticated with the cluster's `auth.key`.
 fn as_admin(auth_key: &Path, node: &Region, arguments: &[&str]) -> Ran {
     let (auth_key, url) = (auth_key.to_str().unwrap(), node.url());
     atoll(&[arguments, &["--auth-key", auth_key, "--endpoint", &url]].concat())
 }
 
-/// The name and the whole of a key, out of what has made it.
+/// Parses the key ID and the full access key from a command's output.
 fn made(ran: Ran) -> (String, String) {
     let ran = ran.expect(0);
     let value = |name: &str| {
@@ -25,7 +26,7 @@ fn made(ran: Ran) -> (String, String) {
     (value("id"), value("key"))
 }
 
-/// The status of a read with a key.
+/// Returns the status code of a read authenticated with `key`.
 async fn read(node: &Region, key: &str) -> u16 {
     let shown = format!("Bearer {key}");
     let headers = [("authorization", shown.as_str())];
@@ -43,7 +44,8 @@ async fn waits_for(node: &Region, key: &str, status: u16) {
     .await;
 }
 
-/// Regions that ask for keys, and their secret. They are linked, and the tests themselves have shown a key.
+/// Starts linked regions that require authentication and gives the test client an admin key.
+/// Returns the cluster and the path of `auth.key`.
 async fn guarded(regions: usize) -> (Cluster, PathBuf) {
     let cluster = Cluster::builder().regions(regions).nodes(1);
     let cluster = cluster.prepare().await;
@@ -78,7 +80,7 @@ async fn a_node_that_others_reach_says_which_command_lets_it_start() {
     let command = quoted.find(|part| part.starts_with("atoll key init"));
     let command: Vec<&str> = command.expect(&refused.log).split(' ').skip(1).collect();
     atoll(&command).expect(0);
-    // It waits for the data of other regions yet.
+    // The node is still waiting for data from other regions.
     us.start().await;
     us.call("GET", "/v1/data", "")
         .await
@@ -86,7 +88,7 @@ async fn a_node_that_others_reach_says_which_command_lets_it_start() {
     us.call("GET", "/health/live", "").await.expect(200);
     let auth_key = us.certificates().join("auth.key");
 
-    // What is kept goes with the commands that follow, and to this node alone.
+    // A saved login applies to later commands, but only for this endpoint.
     let kept = cluster.folder().join("kept");
     let (auth_key, url) = (auth_key.to_str().unwrap(), us.url());
     let run = |arguments: &[&str]| {
@@ -103,7 +105,8 @@ async fn a_node_that_others_reach_says_which_command_lets_it_start() {
     us.start_with(&["--begin-empty"]).await;
     run(&["key", "list"]).expect(0);
 
-    // Another version of the secret is used without a restart. Whoever has the file can say so to the node.
+    // A new version of the secret takes effect without a restart. Anyone with the file can trigger
+    // the reload.
     let (auth_key, certificates) = (Path::new(auth_key), us.certificates());
     atoll(&["key", "init", "--add", "--dir", certificates.to_str().unwrap()]).expect(0);
     let text = std::fs::read_to_string(auth_key).unwrap();
@@ -141,7 +144,7 @@ async fn keys_are_known_in_all_regions_and_a_revocation_wins_over_a_rotation_els
         waits_for(node, &second, 401).await;
     }
 
-    // Who waits for it knows who refuses the key, and who may not.
+    // With `--wait`, the command reports the regions that may still accept the key.
     cluster.linked().await;
     let (id, key) = made(as_admin(&auth_key, us, &writer));
     waits_for(ap, &key, 200).await;
@@ -156,11 +159,11 @@ async fn keys_are_known_in_all_regions_and_a_revocation_wins_over_a_rotation_els
     eu.resume("ap-south").await;
     waits_for(ap, &key, 401).await;
 
-    // A region that has a secret of its own is named, too.
+    // A region with a different secret is also reported.
     let own_auth_key = ap.certificates().join("auth.key");
     std::fs::remove_file(&own_auth_key).unwrap();
     atoll(&["key", "init", "--dir", ap.certificates().to_str().unwrap()]).expect(0);
-    // What it is asked with ends by it, so that nobody hears of its success.
+    // The reload invalidates this command's credentials, so it cannot observe its own success.
     as_admin(&auth_key, ap, &["config", "reload"]);
     wait_until("status reports the auth.key mismatch", async || {
         let status = as_admin(&auth_key, us, &["status"]);
@@ -191,7 +194,7 @@ async fn a_load_goes_as_fast_as_its_key_may() {
     let (url, records) = (us.url(), cluster.folder().join("records.tsv"));
     let lines: String = (0..30).map(|number| format!("k{number}\tvalue\n")).collect();
     std::fs::write(&records, lines).unwrap();
-    // How often it was told to wait.
+    // Returns the number of times that the load was throttled.
     let load = || {
         let mut command = atoll_command();
         command.env("ATOLL_KEY", &key).arg("load").arg(&records);
@@ -226,7 +229,7 @@ async fn tenants_have_the_same_names_for_different_things_in_all_regions() {
             ran(&command.args(["--endpoint", &url]).output().unwrap()).expect(0)
         };
         run(&["namespace", "put", "shop", "--home-region", "us-east"]);
-        // It is made in us-east, which looks whose the key is.
+        // The write is executed in us-east, which resolves the key's tenant.
         run(&["put", "shop", "owner", tenant, "--consistency", "strong"]);
         assert_eq!(
             run(&["get", "shop", "owner", "--consistency", "strong"]).out,
@@ -252,7 +255,7 @@ async fn a_policy_limits_a_key_in_all_regions() {
     let make = ["key", "create", "web", "--role", "writer", "--policy"];
     let make = [&make[..], &[file.to_str().unwrap()]].concat();
     let (id, key) = made(as_admin(&auth_key, us, &make));
-    // To list all keys of a namespace is more than it may.
+    // The policy does not allow listing the whole namespace.
     waits_for(eu, &key, 403).await;
     let put = |name: &str| {
         let mut command = atoll_command();
@@ -277,7 +280,7 @@ async fn the_audit_log_tells_who_has_made_and_ended_which_key_and_no_secret() {
         ran(&command.args(["--endpoint", &us.url()]).output().unwrap())
     };
     let (id, web) = made(as_ada(&["key", "create", "web", "--role", "reader"]));
-    // The whole key, where its name is asked for.
+    // Passes the full key where only its ID is expected.
     as_ada(&["key", "revoke", &web]).expect(1);
     as_ada(&["key", "revoke", &id]).expect(0);
 
@@ -295,7 +298,7 @@ async fn the_audit_log_tells_who_has_made_and_ended_which_key_and_no_secret() {
         format!("key.revoke {id}  requested"),
         format!("key.revoke {id}  200"),
     ];
-    // What became of it is written when it was answered.
+    // Outcomes are logged after the response is sent.
     wait_until("the audit log contains ada's requests", async || {
         let shown = audit(&["show", "--who", "ada"]).expect(0).out;
         let told = shown.lines().filter_map(|line| line.split_once("  127.0.0.1  "));

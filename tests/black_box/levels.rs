@@ -1,4 +1,4 @@
-//! Consistency levels and sessions between real processes that are 100 ms apart.
+//! Consistency levels and sessions with 100 ms of round-trip latency between regions.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
@@ -35,14 +35,15 @@ pub(crate) async fn ask(
     answered.unwrap()
 }
 
-/// Whether a request was on its way to another region when the link was lost, so that nobody knows what has become of it,
-/// or found no link. Machines that stall for longer than the links' timeout have such moments.
+/// Returns whether a forwarded request failed because the link was down, or was lost in flight with
+/// an unknown outcome. This happens when a machine stalls for longer than the link timeout.
 pub(crate) fn is_lost(answer: &Answer) -> bool {
     let lost = ["did not respond", "cannot be reached"];
     answer.status == 503 && lost.iter().any(|words| answer.text().contains(words))
 }
 
-/// As [`ask`], for what another region answers: again, under one idempotency key, where that [was lost](is_lost).
+/// Like [`ask`], for requests that another region serves. Retries with the same idempotency key
+/// after a [link failure](is_lost).
 pub(crate) async fn ask_afar(
     region: &Region,
     method: &str,
@@ -74,7 +75,7 @@ async fn a_session_reads_its_write_in_a_region_far_away_at_once() {
         for region in [cluster.eu(), cluster.ap()] {
             let read = ask(region, "GET", K, &session, "").await.expect(200);
             assert_eq!(read.text(), value);
-            // Another record, of another partition that nothing happens to.
+            // Reads a record in another, idle partition.
             let other = format!("shop/registers/other{round}");
             ask(region, "GET", &other, &session, "").await.expect(404);
         }
@@ -87,7 +88,8 @@ async fn a_session_whose_region_is_cut_off_ends_in_504_or_is_answered_there() {
     let (us, eu, ap) = (cluster.us(), cluster.eu(), cluster.ap());
     ask(us, "PUT", K, &[], "old").await.expect(204);
     cluster.converged().await;
-    // What us writes goes nowhere; requests to it still arrive from eu, and are answered on their own way.
+    // Drops all traffic from us-east. Only that direction is cut, so requests from eu-west still
+    // arrive.
     let (token, refused) = wait_until(
         "eu-west receives a request before it detects the link failure",
         async || {
@@ -119,14 +121,14 @@ async fn a_session_whose_region_is_cut_off_ends_in_504_or_is_answered_there() {
     )
     .await;
     if age.status == 200 {
-        // It may still be young enough; soon it no longer is.
+        // The data may still be within the staleness bound, so wait until it is not.
         tokio::time::sleep(Duration::from_millis(400)).await;
     }
     let headers = [("Atoll-Max-Staleness-Ms", "300"), ("Atoll-Timeout-Ms", "50")];
     ask(eu, "GET", K, &headers, "").await.problem(503, "unavailable");
     wan.heal(us, eu).await;
     wan.heal(us, ap).await;
-    // The link may have been lost, and is then made anew.
+    // The link may have timed out and need to reconnect.
     let read = wait_until("the session read succeeds", async || {
         let read = ask(eu, "GET", K, &[("Atoll-Session", &token)], "").await;
         match read.status {
@@ -162,7 +164,7 @@ async fn what_a_majority_has_acknowledged_a_majority_reads() {
         let alone = ask(cluster.us(), "PUT", K, &headers, "alone")
             .await
             .problem(504, "timeout");
-        // Unknown is what a disk gives that has not finished within 300 ms.
+        // The outcome is unknown if the disk takes longer than 300 ms.
         match alone.json()["committed_locally"].as_bool() {
             Some(is_durable) => Ok((is_durable, alone)),
             None => Err(alone.text()),

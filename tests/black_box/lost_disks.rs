@@ -1,4 +1,5 @@
-//! A region comes back on an empty disk: it is another replica then, and what it had sent comes back to it.
+//! A region that restarts on an empty disk gets a new replica ID and recovers its replicated writes
+//! from its peers.
 
 use std::sync::Arc;
 
@@ -8,7 +9,7 @@ use crate::harness::{Cluster, Region, check, wait_until};
 async fn a_region_on_an_empty_disk_is_a_new_incarnation_and_gets_its_data_back() {
     let cluster = Cluster::of_single_nodes().await;
     let (us, eu, ap) = (cluster.us(), cluster.eu(), cluster.ap());
-    // While ap-south is away, eu-west's log keeps what ap-south needs: all that follows.
+    // While ap-south is down, eu-west retains all of the following writes in its log.
     ap.kill();
     for number in 0..20 {
         us.put(&format!("k{number}"), "of the first life").await;
@@ -20,11 +21,12 @@ async fn a_region_on_an_empty_disk_is_a_new_incarnation_and_gets_its_data_back()
 
     us.kill();
     std::fs::remove_dir_all(us.data()).unwrap();
-    // Incarnations count seconds.
+    // Incarnation numbers have a resolution of one second.
     tokio::time::sleep(std::time::Duration::from_millis(1100)).await;
     us.start().await;
     assert!(us.status().await["incarnation"].as_u64().unwrap() > first_life);
-    // Before it has anything back: its dots must not be taken for those of its first life.
+    // Writes before recovery completes. The new dots must not collide with those of the first
+    // incarnation.
     us.put("k0", "of the second life").await;
     us.add("counter", 1000).await;
     cluster.converged_among(&[0, 1]).await;
@@ -43,7 +45,7 @@ async fn a_region_on_an_empty_disk_is_a_new_incarnation_and_gets_its_data_back()
     cluster.stop_and_verify().await;
 }
 
-/// Waits until nobody could give the past of the others by its log.
+/// Waits until the regions' logs are empty, so that log shipping cannot recover earlier writes.
 async fn logs_are_cut(regions: &[&Arc<Region>]) {
     for region in regions {
         wait_until("the log is truncated", async || {
@@ -76,7 +78,7 @@ async fn gets_all_rows(cluster: Cluster) {
     us.change_set("set", &[], &["b"]).await;
     eu.add("counter", 7).await;
     ap.add("counter", 30).await;
-    // A delete that has not seen the value would leave it, as a sibling.
+    // A delete that has not observed the value would leave it as a sibling.
     cluster.converged().await;
     eu.delete("k99").await;
     cluster.converged().await;
@@ -88,7 +90,7 @@ async fn gets_all_rows(cluster: Cluster) {
         std::fs::remove_dir_all(node.data()).unwrap();
     }
     futures_util::future::join_all(lost.iter().map(|node| node.start())).await;
-    // Right away, and while others write.
+    // Sends requests immediately after the restart, while other regions write.
     let first = ("if-none-match", "*");
     let path = "/v1/data/shop/registers/k1";
     let answer = ap
@@ -123,7 +125,7 @@ async fn an_empty_region_waits_for_a_region_that_may_have_its_data() {
     for region in cluster.regions() {
         region.kill();
     }
-    // Two disks are lost at once, and the third region is away.
+    // Two regions lose their disks while the third is down.
     for region in [us, eu] {
         std::fs::remove_dir_all(region.data()).unwrap();
         region.start().await;

@@ -1,8 +1,10 @@
-//! Black-box tests: real `atoll` processes, real sockets, real RocksDB folders, seen only through what users see.
+//! Black-box tests that run real `atoll` processes with real sockets and RocksDB, observed only
+//! through user-facing interfaces.
 //!
-//! One binary, so that it links once. Every server listens on 127.0.0.1, every cluster has a folder and a name of its
-//! own and ports that nobody has, so that several suites can run side by side. Nothing waits for a fixed time: what
-//! takes time is polled until it holds or [`harness::DEADLINE`] has passed.
+//! All tests share one binary so that it is linked only once. Every server listens on 127.0.0.1,
+//! and every cluster has a unique directory, name and ports, so several suites can run in parallel.
+//! Instead of sleeping for a fixed time, tests poll until a condition holds or
+//! [`harness::DEADLINE`] passes.
 #![allow(
     clippy::unwrap_used,
     reason = "test helpers may panic, like the tests themselves"

@@ -1,10 +1,10 @@
-//! What `/metrics` shows: exactly what docs/metrics.md lists, and numbers that follow what was done.
+//! `/metrics` exposes exactly the metrics in docs/metrics.md, and their values reflect activity.
 
 use std::collections::BTreeSet;
 
 use crate::harness::{Cluster, Region, check, wait_until};
 
-/// The names that a node shows, as Prometheus has them.
+/// Returns the metric names in a Prometheus text exposition.
 fn shown(metrics: &str) -> BTreeSet<String> {
     let types = metrics.lines().filter_map(|line| line.strip_prefix("# TYPE "));
     let names = types.map(|line| match line.split_once(' ') {
@@ -14,9 +14,9 @@ fn shown(metrics: &str) -> BTreeSet<String> {
     names.collect()
 }
 
-/// The names in the first column of the tables of docs/metrics.md.
+/// Returns the metric names in the first column of the tables in docs/metrics.md.
 fn documented() -> BTreeSet<String> {
-    // Cargo runs tests in the project's folder.
+    // Cargo runs tests from the package root.
     let text = std::fs::read_to_string("docs/metrics.md").unwrap();
     let cells = text
         .lines()
@@ -28,7 +28,7 @@ fn documented() -> BTreeSet<String> {
         .collect()
 }
 
-/// The sum of all samples of a metric whose labels hold `labels`.
+/// Sums all samples of a metric that have the given `labels`.
 pub(crate) fn value(metrics: &str, name: &str, labels: &[&str]) -> f64 {
     let samples = metrics.lines().filter_map(|line| {
         let (series, value) = line.rsplit_once(' ')?;
@@ -39,10 +39,11 @@ pub(crate) fn value(metrics: &str, name: &str, labels: &[&str]) -> f64 {
     samples.sum()
 }
 
-/// Those of all nodes of a region: who leads a partition counts what is done in it.
+/// Concatenates the metrics of all nodes in a region, because only a partition's leader counts its
+/// activity.
 pub(crate) async fn metrics(region: &Region) -> String {
     let mut all = String::new();
-    // Calls go to its nodes in turn.
+    // Requests rotate across the region's nodes.
     for _ in 0..region.nodes() {
         all += &region.call("GET", "/metrics", "").await.expect(200).text();
     }
@@ -67,7 +68,7 @@ async fn metrics_are_those_that_are_documented_and_follow_what_is_done() {
         region.resume("ap-south").await;
     }
     cluster.converged().await;
-    // Lag is looked at once a second, digests are told each five.
+    // Lag is sampled every second, and digests are exchanged every five seconds.
     let text = wait_until("all metrics are exposed", async || {
         let text = metrics(us).await;
         let (shown, documented) = (shown(&text), documented());

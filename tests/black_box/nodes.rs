@@ -1,4 +1,4 @@
-//! Regions of three nodes: the loss of one loses nothing, and is noticed by few.
+//! Three-node regions survive the loss of one node without data loss and with little client impact.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -42,7 +42,8 @@ async fn nothing_acknowledged_is_lost_with_any_node_of_a_region() {
     }
 }
 
-/// Waits until a node takes writes in all partitions: clients of [`Load`] end with the first write of unknown outcome.
+/// Waits until a node accepts writes in all partitions. [`Load`] clients need this because they
+/// stop at the first write with an unknown outcome.
 pub(crate) async fn takes_writes(node: &Region) {
     for key in 0..64 {
         let path = format!("/v1/data/shop/registers/probe-{key}");
@@ -57,7 +58,8 @@ pub(crate) async fn takes_writes(node: &Region) {
     }
 }
 
-/// Adds 1 until it is stopped, each time until some node takes it. How many adds there were, and the longest that one took.
+/// Increments a counter until stopped, retrying each increment across nodes. Returns the number of
+/// increments and the highest latency.
 pub(crate) async fn add_with_retries(
     nodes: Vec<Arc<Region>>,
     client: usize,
@@ -125,7 +127,7 @@ async fn a_rolling_restart_of_all_nodes_of_all_regions_loses_nothing_and_doubles
     }
 }
 
-/// Runs a command on a node until it succeeds: the nodes that it needs may just have started.
+/// Retries a command until it succeeds, because the nodes it depends on may have only just started.
 pub(crate) async fn changed(node: &Region, arguments: &[&str]) {
     let url = node.url();
     let all: Vec<&str> = arguments
@@ -157,7 +159,7 @@ async fn a_node_with_an_empty_disk_takes_part_when_it_was_removed_and_added() {
             )
         })
         .await;
-        // The others go on.
+        // The other nodes keep serving.
         nodes[0].put("greeting", b"hello again").await;
         let url = nodes[0].url();
         atoll(&["node", "add", "us-east-3", "--endpoint", &url])
@@ -174,9 +176,10 @@ async fn a_node_with_an_empty_disk_takes_part_when_it_was_removed_and_added() {
     cluster.converged().await;
 }
 
-/// One node after the other is lost or removed, and the last one has everything.
+/// Kills or removes nodes one at a time until a single node holds all data.
 async fn shrinks_to_its_last_node(us: &[Arc<Region>], eu: &Region) {
-    // Three nodes hold what one did: any of them may go, and other regions hear from those that are left.
+    // With three replicas, any node can fail, and the remaining nodes keep replicating to other
+    // regions.
     us[0].kill();
     takes_writes(&us[1]).await;
     us[1].put("without the first", b"2").await;
@@ -209,7 +212,7 @@ async fn shrinks_to_its_last_node(us: &[Arc<Region>], eu: &Region) {
 async fn a_region_grows_from_one_node_to_three_and_shrinks_while_it_serves() {
     let cluster = Cluster::builder().regions(2).nodes(3).prepare().await;
     let (us, eu) = (cluster.nodes_of("us-east"), cluster.nodes_of("eu-west"));
-    // As long as the region has one node, nobody's regions.toml has the others.
+    // Initially, every regions.toml lists only the first node of us-east.
     let all = std::fs::read_to_string(us[0].config()).unwrap();
     let second = all.find("[[region.node]]\nid = \"us-east-2\"").unwrap();
     let end = all.find("[[region]]\nid = \"eu-west\"").unwrap();
@@ -267,7 +270,8 @@ async fn a_region_grows_from_one_node_to_three_and_shrinks_while_it_serves() {
     assert_eq!(us[2].get("before").await.unwrap(), b"1");
 }
 
-/// Waits until a node shows that so many of its region lead all partitions.
+/// Waits until `node` reports that every partition has a leader and that exactly `nodes` nodes are
+/// leaders.
 async fn share_the_lead(node: &Region, nodes: usize) {
     wait_until("leadership is distributed", async || {
         let status = node.status().await;
@@ -288,7 +292,7 @@ async fn answers_name_the_leader_which_status_shows_with_what_it_leads() {
     let mut leaders = std::collections::BTreeSet::new();
     for key in 0..64 {
         let path = format!("/v1/data/shop/registers/probe-{key}");
-        // Leaders may move while nodes that have started late get back what they should lead.
+        // Leadership may still be moving to preferred leaders that started late.
         let leader = wait_until("all nodes report the same leader", async || {
             let mut named = Vec::new();
             for node in nodes {
@@ -313,7 +317,7 @@ async fn answers_name_the_leader_which_status_shows_with_what_it_leads() {
     for node in nodes {
         share_the_lead(node, 3).await;
     }
-    // Who was away gets back what it should lead.
+    // A restarted node regains leadership of its preferred partitions.
     nodes[1].stop().await;
     share_the_lead(&nodes[0], 2).await;
     nodes[1].start().await;
@@ -384,7 +388,7 @@ async fn a_pause_reaches_all_nodes_of_the_region_and_those_that_start_later() {
     for node in &us[..2] {
         node.waits_for_link("eu-west", "paused").await;
     }
-    // The one who was asked is gone when the one comes that knows nothing.
+    // Stops the node that received the pause before starting the node that missed it.
     us[0].stop().await;
     us[2].start().await;
     us[2].waits_for_link("eu-west", "paused").await;
@@ -398,7 +402,7 @@ async fn a_pause_reaches_all_nodes_of_the_region_and_those_that_start_later() {
     takes_writes(&us[1]).await;
     us[1].put("made-in-us", "x").await;
     assert_eq!(eu[0].get("made-in-us").await, None);
-    // Asked of another node than the pause was, which was away then.
+    // Resumes through the node that was down when the link was paused.
     us[2].resume("eu-west").await;
     cluster.linked().await;
     cluster.converged().await;

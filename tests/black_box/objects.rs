@@ -1,4 +1,5 @@
-//! Objects over S3, as `atoll object` sends and fetches them. What S3 answers the tests of `src/api/s3` say.
+//! Object uploads and downloads over S3 with `atoll object`. The tests in `src/api/s3` cover the S3
+//! responses.
 
 use std::path::Path;
 use std::thread;
@@ -7,7 +8,7 @@ use futures_util::future::join_all;
 
 use crate::harness::{Cluster, Ran, Region, Wan, atoll, atoll_with_input, check, free_port, wait_until};
 
-/// Two regions that will serve S3.
+/// Prepares two regions with S3 ports without starting them.
 async fn prepare(tables: &str) -> Cluster {
     let cluster = Cluster::builder()
         .regions(2)
@@ -23,7 +24,7 @@ async fn prepare(tables: &str) -> Cluster {
     cluster
 }
 
-/// They run, and both know a bucket.
+/// Starts two regions and creates a bucket that is visible in both.
 async fn start() -> Cluster {
     let cluster = prepare("").await;
     join_all(cluster.nodes().iter().map(|node| node.start())).await;
@@ -55,7 +56,7 @@ async fn objects_are_in_all_regions_and_stay_when_one_is_killed() {
     let (us, eu) = (cluster.us(), cluster.eu());
     let folder = cluster.folder().join("sent");
     std::fs::create_dir_all(folder.join("more")).unwrap();
-    // Of several parts, and no two pieces of it are equal.
+    // Large enough for a multipart upload, with no duplicate chunks.
     let large: Vec<u8> = (0..3_000_000_u32).flat_map(u32::to_le_bytes).collect();
     let files = [
         ("large", &large[..]),
@@ -100,7 +101,7 @@ async fn objects_are_in_all_regions_and_stay_when_one_is_killed() {
     cluster.stop_and_verify().await;
 }
 
-/// Each of those that are asked for together takes longer than a chunk may stand still.
+/// The chunks are fetched concurrently, so each transfer takes longer than the chunk stall timeout.
 #[tokio::test(flavor = "multi_thread")]
 async fn objects_that_share_a_thin_link_all_arrive() {
     let cluster = prepare("[[link]]\nbetween = [\"us-east\", \"eu-west\"]\nbandwidth_mbit = 4\n").await;

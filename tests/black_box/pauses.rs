@@ -1,4 +1,5 @@
-//! Links that an operator pauses: regions diverge, say so, and converge when the link is resumed.
+//! Links paused by an operator: regions diverge, report the pause, and converge after the link is
+//! resumed.
 
 use serde_json::json;
 
@@ -38,7 +39,8 @@ async fn a_paused_region_diverges_and_converges_when_resumed() {
     us.resume_all().await;
     cluster.linked().await;
     cluster.converged().await;
-    // Stamps of a new leader of several nodes may be some 0.3 s ahead: the last to write need not be the later one.
+    // In a multi-node region, a new leader's timestamps can be about 0.3 s ahead, so the last write
+    // may not have the highest timestamp.
     let is_ours = by_us.header("atoll-version") > by_eu.header("atoll-version");
     let later = if is_ours { b"us" } else { b"eu" };
     for region in cluster.regions() {
@@ -105,7 +107,7 @@ async fn nothing_takes_a_detour_around_a_paused_link() {
     ap.waits_for_link("us-east", "paused").await;
     us.put("k", "from us").await;
     cluster.converged_among(&[0, 1]).await;
-    // Two heartbeats of eu-west later ap-south knows that eu-west has it, and leaves it there.
+    // After two heartbeats from eu-west, ap-south has learned of the write but must not fetch it.
     eu.waits_for_idle("us-east").await;
     tokio::time::sleep(std::time::Duration::from_secs(2)).await;
     assert_eq!(ap.get("k").await, None);

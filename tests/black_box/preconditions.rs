@@ -1,4 +1,5 @@
-//! Conditional writes are linearizable in their region, and concurrent versions are kept where that is configured.
+//! Conditional writes are linearizable within a region, and concurrent versions are kept as
+//! siblings if so configured.
 
 use std::sync::Arc;
 
@@ -8,7 +9,7 @@ use tokio::task::JoinSet;
 use crate::harness::{Cluster, Region, check, wait_until};
 use crate::levels::{ask, ask_afar};
 
-/// Sixteen clients put something at once that must not be there yet: one does, and the others are told its tag.
+/// Races sixteen create-only writes. Exactly one must succeed, and the rest must receive its ETag.
 async fn one_of_many_creates(us: &Arc<Region>, path: &str) {
     let mut tasks = JoinSet::new();
     for _ in 0..16 {
@@ -29,7 +30,8 @@ async fn one_of_many_creates(us: &Arc<Region>, path: &str) {
     }
 }
 
-/// Four clients double a counter five times each: an addition to a value that is gone would make another number.
+/// Runs four clients that each double a counter five times. Any addition based on a stale read
+/// would change the result.
 async fn compare_and_add_loses_nothing(us: &Arc<Region>) {
     let path = "/v1/data/shop/counters/number";
     us.add("number", 1).await;
@@ -56,7 +58,8 @@ async fn compare_and_add_loses_nothing(us: &Arc<Region>) {
     assert_eq!(us.count("number").await, 1 << 20);
 }
 
-/// Twelve clients configure a namespace at once: none overwrites what it has not seen.
+/// Runs twelve concurrent namespace updates. No update may overwrite a configuration that it has
+/// not observed.
 async fn one_configuration_stays(us: &Arc<Region>, path: &str) {
     let mut tasks = JoinSet::new();
     for level in ["eventual", "local_quorum", "global_quorum"].repeat(4) {
@@ -139,7 +142,8 @@ async fn a_namespace_that_keeps_siblings_shows_them_and_takes_their_merge() {
     cluster.converged().await;
     assert_eq!(us.get("k").await.unwrap(), b"both");
 
-    // What two regions write alike is no conflict, and what can be read is listed, though one version of it has expired.
+    // Identical concurrent writes do not conflict. A readable key is listed even if one of its
+    // siblings has expired.
     us.pause_all().await;
     us.put("same", "text").await;
     us.put("kept", "stays").await;

@@ -1,13 +1,14 @@
-//! Quotas of namespaces in a region of which no node has everything.
+//! Namespace quotas in a region where no node holds every partition.
 
 use std::sync::Arc;
 
 use crate::harness::{Cluster, Region, check, wait_until};
 
-/// Writes new records at each node until one is refused. How many there are.
+/// Writes new records through each node until that node rejects one. Returns the total record
+/// count.
 async fn fill(nodes: &[Arc<Region>], mut written: usize) -> usize {
     for node in nodes {
-        // Nodes hear once a second what the others have.
+        // Nodes exchange usage once per second.
         wait_until("the quota is exhausted", async || {
             let path = format!("/v1/data/shop/registers/k{written}");
             let answer = node.call("PUT", &path, "x").await;

@@ -1,4 +1,4 @@
-//! Peers that must not be let in: each is refused with the reason, and both sides say it.
+//! Untrusted or incompatible peers are rejected, and both sides report the reason.
 
 use std::path::Path;
 use std::time::{Duration, SystemTime};
@@ -7,7 +7,8 @@ use atoll::transport::certificates::{CertificateFolder, Overwrite, Validity};
 
 use crate::harness::{Cluster, DEADLINE, Region, atoll};
 
-/// A folder issues a certificate for a region's node, which takes it and the folder's authority.
+/// Issues a node certificate from the CA in `from`, and installs it on the node along with the CA
+/// certificate.
 fn certify(region: &Region, from: &Path) {
     let (node, dir) = (region.node(), from.to_str().unwrap());
     let of_node = ["--region", region.id, "--node", &node, "--dir", dir];
@@ -17,7 +18,7 @@ fn certify(region: &Region, from: &Path) {
     }
 }
 
-/// Asserts that the others go on while one is refused.
+/// Asserts that the other regions keep replicating while eu-west is rejected.
 async fn others_work(cluster: &Cluster) {
     cluster.us().put("among-others", "v").await;
     cluster.converged_among(&[0, 2]).await;
@@ -40,7 +41,7 @@ async fn a_certificate_of_another_authority_is_refused() {
     us.waits_for_log("cluster's CA").await;
     eu.waits_for_log("cluster's CA").await;
     others_work(&cluster).await;
-    // With the right ones it is let in again, with nothing else to do.
+    // Installing valid certificates is enough for the node to rejoin.
     eu.stop().await;
     certify(eu, &cluster.folder().join("certs"));
     eu.start().await;
@@ -82,7 +83,7 @@ async fn a_region_that_the_configuration_does_not_have_is_refused() {
     us.waits_for_log("which is not in this node's regions.toml").await;
 }
 
-/// Gives a region a certificate that is a day long and ends then.
+/// Installs a certificate that is valid for one day and expires at `expiry`.
 fn issue_until(cluster: &Cluster, region: &Region, expiry: SystemTime) {
     let authority = CertificateFolder::new(cluster.folder().join("certs"))
         .load_authority()
@@ -98,7 +99,8 @@ fn issue_until(cluster: &Cluster, region: &Region, expiry: SystemTime) {
         .unwrap();
 }
 
-/// Starts a region and waits for its link as long as its certificate is valid; stops it again if that was not enough.
+/// Starts a region and returns whether its link comes up before `expiry`. If not, the region is
+/// left stopped.
 async fn is_linked_before(peer: &Region, region: &Region, expiry: SystemTime) -> bool {
     match region.try_start(&[]).await {
         Ok(()) => {}
@@ -120,7 +122,8 @@ async fn an_expired_certificate_is_refused_and_a_node_does_not_start_with_one() 
     let cluster = Cluster::of_single_nodes().await;
     let (us, eu) = (cluster.us(), cluster.eu());
     eu.stop().await;
-    // Seconds enough for the node to start and to be linked, where that takes longer: twice as many.
+    // The certificate must stay valid until the node has started and linked. Doubles the lifetime
+    // after each failed attempt.
     let mut left = Duration::from_secs(4);
     let expiry = loop {
         let expiry = SystemTime::now() + left;
@@ -131,7 +134,7 @@ async fn an_expired_certificate_is_refused_and_a_node_does_not_start_with_one() 
         left *= 2;
         assert!(left < DEADLINE, "no link before the certificate expired");
     };
-    // A connection lives on; the next handshake, made after the expiry, fails on both sides.
+    // Existing connections stay open. The first handshake after the expiry fails on both sides.
     while SystemTime::now() <= expiry + Duration::from_secs(1) {
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
@@ -141,7 +144,7 @@ async fn an_expired_certificate_is_refused_and_a_node_does_not_start_with_one() 
     eu.waits_for_error("us-east", "expired").await;
     us.waits_for_log("expired").await;
     eu.waits_for_log("expired").await;
-    // What was connected before stays so: the refused region still hears of it through the third one.
+    // The rejected region is still connected to ap-south, so it can receive this write by relay.
     cluster.us().put("among-others", "v").await;
     cluster.converged_among(&[0, 2]).await;
 
@@ -151,7 +154,7 @@ async fn an_expired_certificate_is_refused_and_a_node_does_not_start_with_one() 
     for words in ["eu-west-1.pem", "expired at", "atoll certs issue"] {
         assert!(failed.log.contains(words), "no {words:?} in {}", failed.log);
     }
-    // What it says helps.
+    // The fix that the error suggests works.
     certify(eu, &cluster.folder().join("certs"));
     eu.start().await;
     cluster.converged().await;

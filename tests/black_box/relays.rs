@@ -1,10 +1,10 @@
-//! Regions that cannot reach each other get everything through a third.
+//! Regions that cannot reach each other replicate through a third region.
 
 use std::sync::Arc;
 
 use crate::harness::{Cluster, Region, free_port, wait_until};
 
-/// Makes a region dial another one where nobody is.
+/// Configures `from` to dial `peer` on an unused port.
 fn hide(from: &Region, peer: &Region) {
     let nobody = free_port();
     from.edit_config(|text| {
@@ -67,7 +67,7 @@ async fn what_a_lost_region_sent_to_one_peer_reaches_the_other() {
     has(eu, "b", "from us").await;
     cluster.converged_among(&[0, 1]).await;
     us.kill();
-    // Depends on what only eu-west has of us-east.
+    // These writes depend on commits from us-east that only eu-west has received.
     eu.put("b", "after us").await;
     eu.change_set("set", &[], &["x"]).await;
     cluster.converged_among(&[1, 2]).await;
@@ -89,7 +89,7 @@ async fn what_a_lost_region_sent_to_one_peer_reaches_the_other() {
 async fn a_dependency_of_a_paused_region_is_fetched_from_who_sent_the_dependent() {
     let cluster = Cluster::start().await;
     let (us, eu, ap) = (cluster.us(), cluster.eu(), cluster.ap());
-    // The receiver itself has paused the link, so that it takes nothing from us-east of its own accord.
+    // The receiver pauses the link, so it fetches commits from us-east only as dependencies.
     ap.pause("us-east").await;
     us.waits_for_link("ap-south", "paused").await;
     us.put("k", "from us").await;

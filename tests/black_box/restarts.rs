@@ -1,4 +1,4 @@
-//! Restarts: the data stay, and links go on where they were.
+//! Data survives restarts, and replication resumes where it stopped.
 
 use crate::harness::{Cluster, wait_until};
 
@@ -35,7 +35,7 @@ async fn a_restart_of_everything_keeps_the_data() {
         }
         cluster.linked().await;
     }
-    // The next write gets a dot of its own.
+    // The next write must get a fresh dot.
     cluster.us().put("after", "restarts").await;
     cluster.converged().await;
     assert_eq!(cluster.ap().get("after").await.unwrap(), b"restarts");
@@ -48,14 +48,15 @@ async fn shipping_resumes_from_the_watermark_after_a_restart_of_either_side() {
     let (us, eu) = (cluster.us(), cluster.eu());
     us.put("k", "0").await;
     cluster.converged().await;
-    // eu-west has it; that us-east knows so is another matter.
+    // eu-west has the write, but us-east may not have received the acknowledgment yet.
     us.waits_for_idle("eu-west").await;
     eu.stop().await;
     us.waits_for_link("eu-west", "down").await;
     for number in 0..30 {
         us.put(&format!("during/{number}"), "v").await;
     }
-    // At once where a region has one node; others show what they have applied.
+    // A single-node region reports the backlog immediately. In larger regions, each node reports
+    // only the changes it has applied.
     us.waits_for_peer("eu-west", "with a backlog of 30 changes", |shown| {
         shown["backlog_changes"] == 30
     })
@@ -63,7 +64,8 @@ async fn shipping_resumes_from_the_watermark_after_a_restart_of_either_side() {
     us.kill();
     us.start().await;
     us.put("k", "1").await;
-    // What the peer has is not known before it says so; less than what it lacks is never shown.
+    // The peer's position is unknown until it reconnects, so the backlog may be overestimated but
+    // never underestimated.
     us.waits_for_peer("eu-west", "with a backlog of at least 31 changes", |shown| {
         shown["backlog_changes"].as_u64().unwrap() >= 31
     })
@@ -86,13 +88,13 @@ async fn a_region_alone_serves_and_says_who_is_missing() {
     us.put("k", "alone").await;
     assert_eq!(us.get("k").await.unwrap(), b"alone");
     for peer in ["eu-west", "ap-south"] {
-        // The error of a link is noted a moment after its end.
+        // The error is recorded shortly after the link goes down.
         let shown = us.waits_for_link_that_says(peer, "down", "").await;
         assert_eq!(shown["state"], "unhealthy", "{shown}");
     }
     us.call("GET", "/health/region", "").await.expect(200);
     us.waits_for_state("healthy").await;
-    // The lag is true when nothing is heard: it grows.
+    // The reported lag must keep growing while the peer is unreachable.
     wait_until("the reported lag reaches one second", async || {
         let shown = us.peer("eu-west").await;
         if shown["lag_ms"].as_u64().is_some_and(|lag| lag >= 1000) {

@@ -1,8 +1,9 @@
-//! What a peer that stays away costs: the log up to its limit, never the disk. Later it gets rows instead.
+//! During a long peer outage, the log grows only to its retention limit. The peer later catches up
+//! with a resync.
 
 use crate::harness::{Cluster, check, wait_until};
 
-/// The smallest limit that the configuration takes.
+/// The smallest retention limit that the configuration accepts.
 const LIMIT: &str = "[replication]\nlog_retention_bytes = 67108864\n";
 const MIB: usize = 1024 * 1024;
 
@@ -23,7 +24,8 @@ async fn a_peer_that_is_away_for_longer_than_the_log_reaches_comes_back_whole() 
     us.put("after", "v").await;
     cluster.converged_among(&[0, 1]).await;
     assert_eq!(eu.get("large-0").await.unwrap(), vec![0; MIB]);
-    // What the logs have forgotten comes as rows. What the peer alone has written survives, what was deleted elsewhere goes.
+    // A resync covers the truncated entries. It must keep the peer's local writes and apply deletes
+    // from other regions.
     us.delete("large-1").await;
     ap.start().await;
     ap.put("from ap", "v").await;

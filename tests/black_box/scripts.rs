@@ -1,4 +1,5 @@
-//! What scripts rely on: a command shows and sends what is there, whoever wrote the file and whoever reads the output.
+//! CLI behavior that scripts rely on: data passes through unchanged, whichever program produces the
+//! input or consumes the output.
 
 use serde_json::{Value, json};
 
@@ -11,7 +12,7 @@ async fn who_names_one_node_hears_of_all_regions() {
     let cluster = Cluster::start().await;
     let (us, ap) = (cluster.us(), cluster.ap());
     us.put("k", "v").await;
-    // As containers have it: the environment names the node beside the command.
+    // Sets the endpoint through the environment, as in a container.
     let at_us = |arguments: &[&str]| {
         let mut command = atoll_command();
         let output = command.env("ATOLL_ENDPOINT", us.url()).args(arguments).output();
@@ -33,7 +34,7 @@ async fn who_names_one_node_hears_of_all_regions() {
         .map(|node| &node["region"])
         .collect();
     assert_eq!(regions, ["us-east", "ap-south", "eu-west"]);
-    // What cannot be asked is not called equal.
+    // An unreachable region must not be reported as equal.
     us.pause("ap-south").await;
     us.waits_for_link("ap-south", "paused").await;
     ap.put("k", "other").await;
@@ -43,7 +44,7 @@ async fn who_names_one_node_hears_of_all_regions() {
     at_us(&["digest", "--wait", "60"]).expect(0);
 }
 
-/// Without how much the namespace takes.
+/// Returns the namespace configuration without its usage fields.
 async fn configuration(region: &Region) -> Value {
     let mut found = region.call("GET", "/v1/data/shop", "").await.expect(200).json();
     let fields = found.as_object_mut().unwrap();
@@ -59,7 +60,8 @@ async fn a_setting_that_is_changed_leaves_the_others_also_those_changed_elsewher
         let url = region.url();
         atoll(&[&["namespace", "put", "shop", "--endpoint", &url], arguments].concat()).expect(0)
     };
-    // Apart from each other two regions change different settings, and ap-south, the first by name, sets the home.
+    // While the links are paused, two regions change different settings, and ap-south, whose name
+    // sorts first, sets the home region.
     for (region, peer) in [(us, "eu-west"), (us, "ap-south"), (eu, "ap-south")] {
         region.pause(peer).await;
         region.waits_for_link(peer, "paused").await;

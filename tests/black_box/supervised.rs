@@ -1,4 +1,4 @@
-//! What supervisors do to a process: signals, logs that nobody reads, variables that nobody has filled.
+//! Behavior under process supervisors: signals, unread log pipes and empty environment variables.
 
 use std::os::unix::fs::PermissionsExt as _;
 use std::process::{Child, Stdio};
@@ -8,7 +8,7 @@ use rustix::process::{Pid, Signal, kill_process};
 
 use crate::harness::{Cluster, Region, atoll_command, check, wait_until};
 
-/// A process of a node that is not started by the harness; ends with this.
+/// A node process started outside the harness, killed when dropped.
 struct Process(Child);
 
 impl Process {
@@ -20,13 +20,13 @@ impl Process {
 
 impl Drop for Process {
     fn drop(&mut self) {
-        // An error means that it has ended already.
+        // An error means that the process has already exited.
         let _ = self.0.kill();
         let _ = self.0.wait();
     }
 }
 
-/// Starts a node with its log in a pipe.
+/// Starts a node that logs to a pipe.
 fn spawn_with_pipe(region: &Region, variables: &[(&str, &str)]) -> Process {
     let child = atoll_command()
         .args([
@@ -69,13 +69,13 @@ async fn a_node_goes_on_when_nobody_reads_its_log() {
     let us = cluster.us();
     let mut process = spawn_with_pipe(us, &[]);
     serves(us).await;
-    // Each time it has more to say than a pipe holds.
+    // Each failed reload logs more than the pipe buffer can hold.
     us.edit_config(|text| format!("{text}{} = 1\n", "x".repeat(100_000)));
     for number in 0..5 {
         process.signal(Signal::HUP);
         us.put(&number.to_string(), "v").await;
     }
-    // And who should have read it goes.
+    // Closes the read end of the pipe.
     drop(process.0.stderr.take());
     for number in 0..5 {
         process.signal(Signal::HUP);
@@ -116,7 +116,7 @@ async fn a_hang_up_makes_a_node_read_its_files_again() {
         check(now["version"] != before["version"] && now["next"].is_null(), now)
     })
     .await;
-    // What is wrong changes nothing, and is told.
+    // An invalid configuration is logged and ignored.
     us.edit_config(|text| format!("{text}nonsense = 1\n"));
     us.signal(Signal::HUP);
     us.waits_for_log("nonsense").await;

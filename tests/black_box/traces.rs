@@ -1,4 +1,5 @@
-//! Traces: from the client's `traceparent` through the region that takes a write to those that apply it, and into logs.
+//! Trace propagation from the client's `traceparent` to the region that accepts a write, the
+//! regions that apply it, and the logs.
 
 use std::sync::{Arc, Mutex};
 
@@ -18,7 +19,7 @@ const TRACE: &str = "4bf92f3577b34da6a3ce929d0e0e4736";
 
 type Spans = Arc<Mutex<Vec<Span>>>;
 
-/// A collector: where it listens, and the spans that it gets.
+/// Starts an OTLP collector and returns its URL and the spans it receives.
 async fn collector() -> (String, Spans) {
     let spans = Spans::default();
     let kept = Arc::clone(&spans);
@@ -66,7 +67,7 @@ async fn a_write_is_followed_into_every_region() {
     let put = us.try_call("PUT", "/v1/data/shop/registers/k", &traced, b"v".to_vec());
     assert_eq!(put.await.unwrap().status, 204);
 
-    // Each node exports its own spans, in its own time.
+    // Each node exports its spans independently.
     let request = "PUT /v1/data/{namespace}/registers/{key}";
     let found = wait_until("all spans of the write are exported", async || {
         let spans = spans.lock().unwrap().clone();
@@ -108,7 +109,7 @@ async fn a_write_is_followed_into_every_region() {
     a_failure_names_its_trace(us, &parent).await;
 }
 
-/// A majority of regions cannot be asked: the answer has the trace, and so has the log.
+/// Asserts that a failed global quorum read includes its trace ID in both the response and the log.
 async fn a_failure_names_its_trace(us: &Region, parent: &str) {
     let majority = [
         ("traceparent", parent),
@@ -119,7 +120,7 @@ async fn a_failure_names_its_trace(us: &Region, parent: &str) {
     let refused = refused.await.unwrap();
     assert!(refused.status >= 500, "{refused:?}");
     assert_eq!(refused.json()["trace_id"], TRACE);
-    // By a thread of its own, line by line.
+    // A background thread writes the log, so the line may appear later.
     let line: serde_json::Value = wait_until("the failure is logged", async || {
         let log = us.log();
         let of_trace = log.lines().find(|line| line.contains(TRACE));

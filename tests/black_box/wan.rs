@@ -1,5 +1,5 @@
-//! Regions with distance between them: `atoll wan` delays, loses, overtakes and cuts, and all that was acknowledged
-//! arrives everywhere.
+//! Every acknowledged write reaches every region while `atoll wan` injects latency, packet loss,
+//! reordering and network partitions.
 
 use std::time::{Duration, Instant};
 
@@ -7,7 +7,7 @@ use serde_json::Value;
 
 use crate::harness::{Acknowledged, Cluster, Load, Region, Wan, atoll, check, wait_until};
 
-/// A `[[link]]` with these fields between every two regions.
+/// Returns a `[[link]]` table with `fields` for every pair of regions.
 fn all_links(fields: &str) -> String {
     [
         ("us-east", "eu-west"),
@@ -18,7 +18,7 @@ fn all_links(fields: &str) -> String {
     .concat()
 }
 
-/// Load on every region, from so many clients each.
+/// Starts a load with `clients` clients in every region.
 fn load_all(cluster: &Cluster, clients: usize) -> Vec<Load> {
     let regions = cluster.regions().iter();
     regions
@@ -26,7 +26,8 @@ fn load_all(cluster: &Cluster, clients: usize) -> Vec<Load> {
         .collect()
 }
 
-/// Ends the load, waits until all regions are equal, and asserts that they have what was acknowledged.
+/// Stops the loads, waits for convergence, and asserts that every region has every acknowledged
+/// write.
 async fn all_arrives(cluster: &Cluster, loads: Vec<Load>) {
     let mut acknowledged = Acknowledged::default();
     for load in loads {
@@ -56,7 +57,7 @@ async fn links_of_180_ms_that_lose_one_percent_converge() {
     all_arrives(&cluster, loads).await;
     for from in cluster.regions() {
         for to in cluster.regions().iter().filter(|to| to.id != from.id) {
-            // Heartbeats go on, so there is loss in the end, however little the load was.
+            // Heartbeats continue, so a packet is eventually dropped even if the load was small.
             wait_until("the relay has both delivered and dropped packets", async || {
                 let counts = wan.counts(from, to).await;
                 let is_lossy = counts["dropped"]["loss"].as_u64() > Some(0);
@@ -69,7 +70,8 @@ async fn links_of_180_ms_that_lose_one_percent_converge() {
     cluster.stop_and_verify().await;
 }
 
-/// Cuts a region off while all regions are written to, for that long and until everybody has noticed, and heals.
+/// Isolates one region under load for at least `length` and until all regions detect it, then heals
+/// the partition.
 async fn a_partition_heals(length: Duration) {
     let links = all_links("round_trip_ms = 60\njitter_ms = 5\nloss_percent = 0.1");
     let (cluster, wan) = Cluster::start_over_wan(&links).await;
@@ -84,7 +86,7 @@ async fn a_partition_heals(length: Duration) {
     }
     let end = Instant::now() + length;
     let mut at_least = 40;
-    // All regions go on for as long as it lasts.
+    // All regions keep accepting writes during the partition.
     while Instant::now() < end {
         at_least += 40;
         for load in &loads {
@@ -121,11 +123,12 @@ async fn a_partition_of_one_minute_under_load_heals() {
     a_partition_heals(Duration::from_secs(60)).await;
 }
 
-/// Asserts that the direction lets nothing pass while the way back does, and that both sides show it.
+/// Asserts that packets are dropped only from `from` to `to`, and that both sides report the link
+/// as down.
 async fn is_cut_in_one_direction(wan: &Wan, from: &Region, to: &Region) {
     for (region, peer) in [(from, to), (to, from)] {
-        // Down is a link without one of its two connections; without a round trip it has not the one that it has dialled,
-        // and can make no other.
+        // A link is down once either of its two connections is lost. A missing round-trip time
+        // means that the outbound connection is gone and cannot be reestablished.
         region
             .waits_for_peer(peer.id, "as down", |shown| {
                 shown["link"] == "down" && shown["rtt_ms"].is_null()
@@ -176,7 +179,7 @@ async fn regions_between_which_one_direction_is_cut_converge_through_the_third()
     for load in &loads {
         load.acknowledged(200).await;
     }
-    // Still cut.
+    // The regions converge while the link is still down.
     all_arrives(&cluster, loads).await;
     us.waits_for_link("eu-west", "down").await;
     wan.heal(us, eu).await;
@@ -186,11 +189,12 @@ async fn regions_between_which_one_direction_is_cut_converge_through_the_third()
     cluster.stop_and_verify().await;
 }
 
-/// Bytes that do not get smaller by compression.
+/// Returns incompressible bytes.
 fn noise(seed: u64, size_bytes: usize) -> Vec<u8> {
     let mut state = seed;
     let mut step = || {
-        // The constants of Knuth's MMIX; the high byte of each state looks random enough for a compressor.
+        // Knuth's MMIX generator. The high byte of each state is random enough to defeat
+        // compression.
         state = state
             .wrapping_mul(6_364_136_223_846_793_005)
             .wrapping_add(1_442_695_040_888_963_407);
@@ -213,11 +217,11 @@ async fn thin_links_that_overtake_converge_no_faster_than_their_bandwidth() {
         load.acknowledged(100).await;
     }
     all_arrives(&cluster, loads).await;
-    // 1.5 MiB at 4 Mbit/s; what the load writes takes more.
+    // Lower bound for 1.5 MiB at 4 Mbit/s. The background load adds to it.
     let took = begun.elapsed();
     assert!(took >= Duration::from_millis(3100), "{took:?}");
     assert_eq!(eu.get("noise/23").await.unwrap(), noise(23, 64 * 1024));
-    // Part of it may have come through the third region, when heartbeats came late behind all that data.
+    // Some data may have been relayed through the third region if the transfer delayed heartbeats.
     let (first, second) = (wan.counts(us, eu).await, wan.counts(cluster.ap(), eu).await);
     let bytes = [&first, &second].map(|counts| counts["bytes"].as_u64().unwrap());
     assert!(bytes.iter().sum::<u64>() > 24 * 64 * 1024, "{first} {second}");

@@ -1,28 +1,28 @@
-//! The corpus: a folder for each target under `tests/fuzz/corpus/`, a file for each input.
+//! The fuzz corpus: one directory per target under `tests/fuzz/corpus/`, and one file per input.
 //!
-//! The name of a file says where it is from and what must become of it: `valid-*` was encoded from a real value and is
-//! accepted, `refused-*` was written to be refused, `crash-*` has once failed and must never again.
+//! The file name gives the input's origin and expected result. `valid-*` encodes a real value and
+//! must be accepted, `refused-*` is deliberately invalid and must be rejected, and `crash-*` is a
+//! regression test for an earlier failure.
 
 use std::fs;
 use std::path::PathBuf;
 
 use crate::targets::Target;
 
-/// An input of the corpus.
+/// A corpus input.
 #[derive(Debug)]
 pub(crate) struct Entry {
-    /// The file's name.
+    /// File name.
     pub(crate) name: String,
-    /// Its bytes.
     pub(crate) bytes: Vec<u8>,
 }
 
-/// The folder of all corpora: Cargo runs tests in the project's.
+/// Returns the corpus directory, relative to the package root where Cargo runs tests.
 pub(crate) fn root() -> PathBuf {
     PathBuf::from("tests/fuzz/corpus")
 }
 
-/// The inputs of a target, by name, so that every machine mutates them in the same order.
+/// Loads a target's inputs, sorted by name so that every machine mutates them in the same order.
 pub(crate) fn of(target: &Target) -> Vec<Entry> {
     let mut entries: Vec<_> = fs::read_dir(root().join(target.name))
         .into_iter()
@@ -42,7 +42,7 @@ pub(crate) fn of(target: &Target) -> Vec<Entry> {
     entries
 }
 
-/// Keeps an input that failed; its path in the project.
+/// Saves a failing input and returns its path relative to the package root.
 pub(crate) fn keep_crash(target: &Target, input: &[u8]) -> String {
     let hash = blake3::hash(input).to_hex();
     let name = format!("crash-{}", &hash[..12]);
@@ -50,7 +50,7 @@ pub(crate) fn keep_crash(target: &Target, input: &[u8]) -> String {
     format!("tests/fuzz/corpus/{}/{name}", target.name)
 }
 
-/// Writes an input.
+/// Writes an input to a target's corpus.
 pub(crate) fn write(target: &str, name: &str, input: &[u8]) {
     let folder = root().join(target);
     fs::create_dir_all(&folder).expect("the corpus is writable");

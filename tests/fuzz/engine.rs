@@ -1,4 +1,5 @@
-//! A run: mutated inputs to one target until one fails or the run is over. The same seed and corpus make the same inputs.
+//! Feeds mutated inputs to a target until one fails or the limit is reached. The same seed and
+//! corpus produce the same inputs.
 
 use std::fmt;
 use std::time::Instant;
@@ -10,33 +11,34 @@ use crate::random::Random;
 use crate::targets::{Target, Verdict};
 use crate::watchdog::Watchdog;
 
-/// Accepted inputs that a run keeps as starting points beside the corpus, so that mutations build on each other.
+/// Maximum number of accepted inputs kept in addition to the corpus, so that mutations can build on
+/// each other.
 const POOL_SIZE_MAX: usize = 256;
 
-/// When a run is over.
+/// Stop condition for a run.
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum Limit {
-    /// After so many inputs: the same on every machine.
+    /// Stops after this many inputs, which is reproducible across machines.
     Inputs(u64),
-    /// At this moment.
+    /// Stops at this deadline.
     Until(Instant),
 }
 
-/// What a run without failures was.
+/// Statistics of a run without failures.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(crate) struct Report {
-    /// How many inputs there were.
+    /// Number of inputs tested.
     pub(crate) inputs: u64,
-    /// How many of them the target accepted: with none, the run has only seen the first checks.
+    /// Number of inputs that the target accepted. Zero means that the run exercised only the
+    /// initial validation.
     pub(crate) accepted: u64,
 }
 
 /// An input that a target fails on.
 #[derive(Debug)]
 pub(crate) struct Found {
-    /// The input, minimised.
+    /// The minimized input.
     pub(crate) input: Vec<u8>,
-    /// How it fails.
     pub(crate) failure: Failure,
 }
 
@@ -52,10 +54,10 @@ impl fmt::Display for Found {
     }
 }
 
-/// Judges mutated inputs until the limit.
+/// Tests mutated inputs until `limit` is reached.
 ///
 /// # Errors
-/// The first failure.
+/// Returns the first failing input.
 pub(crate) fn run(
     target: &Target,
     corpus: &[Vec<u8>],
@@ -91,10 +93,10 @@ pub(crate) fn run(
     Ok(report)
 }
 
-/// The failure of an input, minimised.
+/// Minimizes a failing input and returns it with its failure.
 pub(crate) fn found(target: &Target, input: &[u8]) -> Box<Found> {
     let input = minimised(target, input);
-    // A failure by the clock may not come again; the input is reported all the same.
+    // A timeout may not reproduce. The input is reported anyway.
     let failure = judge(target, &input).err();
     Box::new(Found {
         input,

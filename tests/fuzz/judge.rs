@@ -1,4 +1,5 @@
-//! Runs a target on one input and judges it: no panic, no memory or steps out of proportion, an end.
+//! Runs a target on one input and checks for panics and for excessive memory use, allocations or
+//! run time.
 
 use std::any::Any;
 use std::cell::{Cell, RefCell};
@@ -10,46 +11,47 @@ use counting_allocator::Meter;
 
 use crate::targets::{Target, Verdict};
 
-/// How long one input may take. A wall clock stands still for nobody, so this is far beyond what any input takes on a
-/// machine that is busy with other things, and catches loops that do not end soon; `allocations` catches most sooner.
+/// Wall-clock time limit per input. It is far above normal run times even on a busy machine, and
+/// exists to catch runaway loops. The allocation limit catches most of those sooner.
 const INPUT_TIME_MAX: Duration = Duration::from_secs(5);
 
-/// What a target may take for an input.
+/// A target's resource limits for one input.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Budget {
-    /// Bytes at a time, whatever the input.
+    /// Peak bytes allowed regardless of input size.
     pub(crate) fixed_bytes: usize,
-    /// Bytes at a time for each byte of input.
+    /// Additional peak bytes allowed per input byte.
     pub(crate) bytes_per_byte: usize,
-    /// Allocations for each byte of input, with [`FIXED_ALLOCATIONS`] for all together: the measure of steps that does not
-    /// depend on the machine.
+    /// Allocations allowed per input byte, in addition to [`FIXED_ALLOCATIONS`]. The allocation
+    /// count is a machine-independent measure of work.
     pub(crate) allocations_per_byte: u64,
 }
 
-/// Allocations that a target may make whatever the input: the HTTP surface makes some hundreds to build an answer.
+/// Allocations allowed regardless of input size. The HTTP API needs several hundred to build a
+/// response.
 const FIXED_ALLOCATIONS: u64 = 2_000;
 
-/// What went wrong.
+/// Description of a failure, prefixed with its kind.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Failure(pub(crate) String);
 
 impl Failure {
-    /// Its kind: what the smaller input must share with the larger one while it is minimised, so that one bug is not
-    /// mistaken for another.
+    /// Returns the failure kind. Minimization must preserve it so that one bug is not mistaken for
+    /// another.
     pub(crate) fn kind(&self) -> &str {
         self.0.split(':').next().unwrap_or_default()
     }
 }
 
 thread_local! {
-    /// Bytes that the input stands for beyond its own, as a compressed one does.
+    /// Extra bytes that count toward the input size, such as decompressed data.
     static EXPANDED_BYTES: Cell<usize> = const { Cell::new(0) };
-    /// What the panic on this thread said, while a target runs on it.
+    /// Message of a panic raised while a target runs on this thread.
     static PANIC: RefCell<Option<String>> = const { RefCell::new(None) };
     static IS_JUDGED: Cell<bool> = const { Cell::new(false) };
 }
 
-/// Says that the input now judged stands for so many bytes more, for example because it was compressed.
+/// Adds `bytes` to the effective size of the current input, for example after decompression.
 pub(crate) fn input_expands_to(bytes: usize) {
     EXPANDED_BYTES.set(EXPANDED_BYTES.get() + bytes);
 }
@@ -57,7 +59,7 @@ pub(crate) fn input_expands_to(bytes: usize) {
 /// Runs the target on an input.
 ///
 /// # Errors
-/// What the target did that it must not do.
+/// Fails if the target panics or exceeds its memory, allocation or time limit.
 pub(crate) fn judge(target: &Target, input: &[u8]) -> Result<Verdict, Failure> {
     silence_judged_panics();
     EXPANDED_BYTES.set(0);
@@ -69,7 +71,7 @@ pub(crate) fn judge(target: &Target, input: &[u8]) -> Result<Verdict, Failure> {
     IS_JUDGED.set(false);
     let verdict = match (outcome, PANIC.take()) {
         (Ok(verdict), None) => verdict,
-        // Also where somebody has caught it, as an actor's are.
+        // Includes panics that were caught, such as those inside actors.
         (_, Some(said)) => return Err(Failure(format!("panic: {said}"))),
         (Err(payload), None) => return Err(Failure(format!("panic: {}", text_of(&*payload)))),
     };
@@ -96,7 +98,8 @@ pub(crate) fn judge(target: &Target, input: &[u8]) -> Result<Verdict, Failure> {
     Ok(verdict)
 }
 
-/// A panic of a judged target is an outcome, and is kept; all others are printed as ever.
+/// Installs a panic hook that records panics in fuzz targets. All other panics are printed as
+/// usual.
 fn silence_judged_panics() {
     static ONCE: Once = Once::new();
     ONCE.call_once(|| {

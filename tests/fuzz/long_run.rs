@@ -1,5 +1,5 @@
-//! What `scripts/fuzz` runs: ignored tests, since they run for as long as they are told, or write files. The script
-//! passes its options in the environment.
+//! Entry points for `scripts/fuzz`, which passes its options in environment variables. These tests
+//! are ignored by default because they run for a long time or write files.
 
 use std::env;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
@@ -8,7 +8,7 @@ use crate::engine::{self, Found, Limit};
 use crate::targets::{self, Target};
 use crate::{corpus, judge, seeds};
 
-/// Keeps what was found in the corpus, and says what it is and how to repeat it.
+/// Saves a failing input to the corpus and returns a description with a command to reproduce it.
 pub(crate) fn report(target: &Target, found: &Found) -> String {
     let path = corpus::keep_crash(target, &found.input);
     format!(
@@ -59,7 +59,7 @@ fn long_run() {
     assert!(failures.is_empty(), "\n{}", failures.join("\n"));
 }
 
-/// Replays the corpus of a target, then mutates it for that long.
+/// Replays a target's corpus, then fuzzes the target for `duration`.
 fn run(target: &Target, seed: u64, duration: Duration) -> Result<(), String> {
     let entries = corpus::of(target);
     for entry in &entries {
@@ -83,7 +83,7 @@ fn write_corpus() {
     for (target, name, bytes) in seeds::all() {
         corpus::write(target, &name, &bytes);
     }
-    // Their keys are new each time, so those that are there stay.
+    // Keeps existing certificates, because each run generates new keys.
     let is_there = |name: &str| corpus::root().join("certificate").join(name).exists();
     for (target, name, bytes) in seeds::certificates() {
         if !is_there(&name) {

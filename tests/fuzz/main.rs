@@ -1,8 +1,9 @@
-//! The fuzzer: seeded mutations of a committed corpus against every parser of bytes from peers, clients and disks.
+//! A seeded mutation fuzzer for every parser of input from peers, clients and disks.
 //!
-//! A target must not panic, must not take memory or steps out of proportion to its input, must come back, and must keep
-//! what its own comment says. `cargo test` replays the corpus and runs a fixed number of inputs from a fixed seed;
-//! `scripts/fuzz` runs for longer. docs/testing.md says how to go on from a failure.
+//! A target must terminate without panicking, use memory and steps in proportion to its input, and
+//! uphold the properties in its doc comment. `cargo test` replays the checked-in corpus and runs a
+//! fixed number of inputs from a fixed seed. `scripts/fuzz` runs for longer. See docs/testing.md
+//! for how to investigate a failure.
 //!
 //! ```text
 //! main ──> engine ──> mutate, judge (counting_allocator), minimise, watchdog ──> targets
@@ -35,13 +36,13 @@ use crate::targets::{Target, Verdict};
 #[global_allocator]
 static ALLOCATOR: counting_allocator::CountingAllocator = counting_allocator::CountingAllocator;
 
-/// The seed of every run in `cargo test`: what passes once, passes again.
+/// Fixed seed that makes `cargo test` deterministic.
 const SEED: u64 = 1;
 
-/// Inputs for each target in `cargo test`: all together take some seconds on two cores.
+/// Inputs per target in `cargo test`. All targets together take a few seconds on two cores.
 const INPUTS_PER_TARGET: u64 = 20_000;
 
-/// Bytes of the corpus in the repository: a thousand inputs of the usual size.
+/// Maximum size of the checked-in corpus, about a thousand typical inputs.
 const CORPUS_BYTES_MAX: usize = 200_000;
 
 #[test]

@@ -1,13 +1,13 @@
-//! Makes a failing input smaller while it still fails in the same way: by leaving out blocks, halving their size, and by
-//! turning bytes into zeros, which shows which bytes matter.
+//! Shrinks a failing input while preserving the kind of failure. First removes blocks of decreasing
+//! size, then zeroes bytes to show which bytes matter.
 
 use crate::judge::judge;
 use crate::targets::Target;
 
-/// Judgements that minimising one input may take: a second or two.
+/// Maximum number of target runs to minimize one input, which takes a second or two.
 const JUDGEMENTS_MAX: usize = 20_000;
 
-/// A smaller input that fails as this one does.
+/// Returns a minimized input that causes the same kind of failure.
 pub(crate) fn minimised(target: &Target, input: &[u8]) -> Vec<u8> {
     let Err(failure) = judge(target, input) else {
         return input.to_vec();

@@ -1,27 +1,29 @@
-//! Mutations: from inputs of the corpus to inputs that nobody has written.
+//! Derives new inputs by mutating the corpus.
 //!
-//! Each is small, and several are stacked, so that most inputs get past the first checks of a decoder. What they know
-//! of formats is only what most have in common: lengths and counts before what they count, and text.
+//! Each input gets a few small mutations, so that most inputs pass a decoder's first checks. The
+//! mutations only assume features that most formats share: length prefixes, count prefixes and
+//! text.
 
 use crate::random::Random;
 
-/// Inputs are not made longer than this, apart from the rare inflated ones: small inputs find nearly all bugs, faster.
+/// Maximum input size, except for the rare inflated inputs. Small inputs find nearly all bugs, and
+/// do so faster.
 const INPUT_BYTES_MAX: usize = 4 * 1024;
 
-/// How long inflated inputs get: enough that what grows out of proportion to its input exceeds the constant part of a
-/// budget.
+/// Size of inflated inputs, large enough for disproportionate resource use to exceed the fixed part
+/// of a budget.
 const INFLATED_BYTES_MAX: usize = 64 * 1024;
 
-/// One input in so many is inflated; they cost as much as a hundred others.
+/// One in this many inputs is inflated. Each costs as much as a hundred regular inputs.
 const INFLATED_ONE_IN: usize = 256;
 
-/// Values at which lengths, counts and numbers of the formats change: the markers of variable-length integers (251 to
-/// 254), signs, widths.
+/// Boundary values for lengths, counts and numbers: varint markers (251 to 254), sign bits and
+/// width limits.
 const INTERESTING_BYTES: [u8; 18] = [
     0, 1, 2, 3, 4, 7, 16, 63, 64, 127, 128, 250, 251, 252, 253, 254, 255, b'%',
 ];
 
-/// The same in 16, 32 and 64 bits, all written as 64.
+/// Boundary values for 16-, 32- and 64-bit integers.
 const INTERESTING_NUMBERS: [u64; 14] = [
     0,
     1,
@@ -39,7 +41,7 @@ const INTERESTING_NUMBERS: [u64; 14] = [
     0xffff_ffff_ffff_ffff,
 ];
 
-/// Pieces of text on which the text formats turn.
+/// Tokens that are significant in the text formats.
 const TOKENS: [&[u8]; 28] = [
     b"\"",
     b"{",
@@ -71,7 +73,7 @@ const TOKENS: [&[u8]; 28] = [
     b"\xf0\x9f\x8c\x8a",
 ];
 
-/// A new input from one or two of the corpus.
+/// Generates a new input from one or two corpus entries.
 pub(crate) fn mutated(random: &mut Random, corpus: &[Vec<u8>]) -> Vec<u8> {
     let mut input = match corpus {
         [] => Vec::new(),
@@ -81,7 +83,7 @@ pub(crate) fn mutated(random: &mut Random, corpus: &[Vec<u8>]) -> Vec<u8> {
         let other = random.pick(corpus).clone();
         input = splice(random, &input, &other);
     }
-    // One, two or three mutations mostly, and sometimes many.
+    // Usually apply up to four mutations, and occasionally many more.
     let count = if random.one_in(16) {
         16
     } else {
@@ -97,7 +99,7 @@ pub(crate) fn mutated(random: &mut Random, corpus: &[Vec<u8>]) -> Vec<u8> {
     input
 }
 
-/// The front of one and the back of the other.
+/// Joins a random prefix of `front` with a random suffix of `back`.
 fn splice(random: &mut Random, front: &[u8], back: &[u8]) -> Vec<u8> {
     let (end, start) = (random.below(front.len() + 1), random.below(back.len() + 1));
     [&front[..end], &back[start..]].concat()
@@ -142,14 +144,14 @@ fn mutate(random: &mut Random, input: &mut Vec<u8>) {
     }
 }
 
-/// Some of the input's own bytes.
+/// Copies a random slice of the input.
 fn block(random: &mut Random, input: &[u8]) -> Vec<u8> {
     let start = random.below(input.len());
     let len = 1 + random.below((input.len() - start).min(64));
     input[start..(start + len).min(input.len())].to_vec()
 }
 
-/// An interesting number over what is there, in any width and either order of bytes.
+/// Overwrites the bytes at `at` with a boundary value of random width and byte order.
 fn write_number(random: &mut Random, input: &mut [u8], at: usize) {
     let number = *random.pick(&INTERESTING_NUMBERS);
     let width = *random.pick(&[2_usize, 4, 8]);
@@ -161,7 +163,8 @@ fn write_number(random: &mut Random, input: &mut [u8], at: usize) {
     input[at..end].copy_from_slice(&bytes[..end - at]);
 }
 
-/// In place of a byte, which may be a length or count: one as the codec writes long ones, larger than what follows.
+/// Replaces a byte, which may be a length or count, with a multi-byte varint that usually exceeds
+/// the remaining input.
 fn claim_length(random: &mut Random, input: &mut Vec<u8>, at: usize) {
     let number = *random.pick(&INTERESTING_NUMBERS) >> random.below(8);
     let (marker, width) = *random.pick(&[(251_u8, 2_usize), (252, 4), (253, 8)]);
@@ -170,7 +173,7 @@ fn claim_length(random: &mut Random, input: &mut Vec<u8>, at: usize) {
     input.splice(at..=at, bytes);
 }
 
-/// Much of the same: a block of the input again and again, with a count before it that may fit.
+/// Inserts many copies of a block, sometimes with a matching count prefix.
 fn inflate(random: &mut Random, input: &mut Vec<u8>) {
     if input.is_empty() {
         input.push(0);

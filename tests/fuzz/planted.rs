@@ -1,10 +1,11 @@
-//! Proves that the fuzzer finds what it is for: planted bugs of each kind, behind bytes that have to be guessed.
+//! Verifies that the fuzzer finds a planted bug of each kind, including bugs that require specific
+//! input bytes.
 
 use crate::engine::{self, Found, Limit};
 use crate::judge::Budget;
 use crate::targets::{Target, Verdict};
 
-/// Inputs within which a planted bug must be found.
+/// Maximum number of inputs to find a planted bug.
 const INPUTS: u64 = 200_000;
 
 const BUDGET: Budget = Budget {
@@ -21,7 +22,7 @@ fn planted(run: fn(&[u8]) -> Verdict) -> Target {
     }
 }
 
-/// What the fuzzer finds, beginning with an input that is far from the bug.
+/// Fuzzes `run`, starting from an unrelated input, and returns the failure.
 fn find(run: fn(&[u8]) -> Verdict) -> Box<Found> {
     let corpus = [b"\x01\x05hello\x00\x00".to_vec()];
     engine::run(&planted(run), &corpus, 1, Limit::Inputs(INPUTS)).expect_err("the planted bug is found")
@@ -33,7 +34,7 @@ fn a_panic_behind_three_bytes_is_found_and_made_small() {
         let [1, claimed, rest @ ..] = input else {
             return Verdict::Refused;
         };
-        // The length is believed: the bug that decoders have most often.
+        // Trust the declared length, which is the most common decoder bug.
         if *claimed == 255 && rest.first() == Some(&b'h') {
             let _ = rest[usize::from(*claimed)];
         }
@@ -83,7 +84,7 @@ fn steps_that_grow_with_the_square_of_the_input_are_found() {
 #[test]
 fn a_round_trip_that_loses_something_is_found() {
     let found = find(|input| {
-        // A decoder of text that takes an overlong form which its encoder does not write.
+        // Simulate a decoder that accepts a non-canonical form that its encoder never produces.
         let Some(text) = input
             .strip_prefix(b"\x01\x05")
             .and_then(|text| std::str::from_utf8(text).ok())

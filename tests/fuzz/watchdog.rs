@@ -1,5 +1,4 @@
-//! Ends the process when an input never comes back, after it has been kept: a target that does not return cannot be
-//! judged by its own thread.
+//! Detects a hung target from a separate thread, saves its input and exits the process.
 
 use std::sync::{Arc, Mutex, Weak};
 use std::thread;
@@ -8,21 +7,22 @@ use std::time::{Duration, Instant};
 use crate::corpus;
 use crate::targets::Target;
 
-/// Far beyond what [`crate::judge`] allows an input that does return.
+/// Time after which a target is considered hung. Far above the limit that [`crate::judge`] applies
+/// to inputs that finish.
 const HANGS_AFTER: Duration = Duration::from_secs(60);
 
-/// What a run is at.
+/// The input that is currently running.
 struct Work {
     target: Target,
     input: Vec<u8>,
     since: Instant,
 }
 
-/// Watches one run; stops when dropped.
+/// Monitors one run until dropped.
 pub(crate) struct Watchdog(Arc<Mutex<Work>>);
 
 impl Watchdog {
-    /// Begins to watch a run of a target.
+    /// Starts monitoring a run of `target`.
     pub(crate) fn of(target: &Target) -> Self {
         let work = Arc::new(Mutex::new(Work {
             target: *target,
@@ -34,7 +34,7 @@ impl Watchdog {
         Self(work)
     }
 
-    /// The run begins with this input.
+    /// Records the next input and restarts the timer.
     pub(crate) fn begins(&self, input: &[u8]) {
         let mut work = self.0.lock().unwrap();
         work.input.clear();

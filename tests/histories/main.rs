@@ -1,6 +1,8 @@
-//! Histories of real processes: random concurrent clients over HTTP while regions are killed, frozen and cut off from
-//! each other, judged by the checkers of the simulation. Clients, evidence and checkers are the simulation's own files;
-//! only the world around them is another one. The checkers' own tests run here too.
+//! Consistency tests against real processes. Concurrent clients send random HTTP requests while
+//! regions are killed, suspended and partitioned.
+//!
+//! The clients, evidence types and checkers are shared with the simulation, and only the
+//! environment differs. The checkers' unit tests also run here.
 #![allow(
     clippy::unwrap_used,
     reason = "test helpers may panic, like the tests that call them"
@@ -50,14 +52,14 @@ use workload::{Client, HOMED, History, KEPT, Workload, configure, read_all, read
 use world::recorder::Recorder;
 use world::{Called, Gateway, time};
 
-/// How long the clients of a history work.
+/// Time for which the clients run.
 const WORK: Duration = Duration::from_secs(12);
-/// Longer than every timeout between regions (10 s of silence), and than the clients' timeouts.
+/// Suspension time. Exceeds all cross-region timeouts (10 s idle) and the client timeouts.
 const FROZEN: Duration = Duration::from_secs(13);
-/// Requests have no delay but that of the machine.
+/// Placeholder for the simulated request delay, which the real gateway ignores.
 const NO_DELAY: Duration = Duration::from_millis(1);
 
-/// Clients of all types of records on few keys, so that they meet.
+/// Returns a mixed workload on a few keys, so that clients conflict.
 fn workload(clients: u16) -> Workload {
     Workload {
         clients,
@@ -93,7 +95,7 @@ struct Study {
 }
 
 impl Study {
-    /// A cluster with clients at work.
+    /// Starts a cluster and its clients.
     async fn begin(seed: u64) -> Self {
         let cluster = Cluster::start().await;
         cluster.linked().await;
@@ -112,7 +114,7 @@ impl Study {
                 let Called::Answered(answer) = &called else {
                     panic!("{called:?}");
                 };
-                // What another region was told has arrived in between: it says to try again.
+                // Retry on 409, which means that another region's change arrived concurrently.
                 if answer.status().as_u16() != 409 {
                     assert!(answer.status().is_success(), "{called:?}");
                     break;
@@ -148,7 +150,7 @@ impl Study {
         regions.map(|region| region.id.parse().unwrap()).collect()
     }
 
-    /// Waits for the clients and until all is equal, and judges.
+    /// Waits for the clients to finish and the regions to converge, then runs the checkers.
     async fn judge(mut self) {
         while let Some(ended) = self.clients.join_next().await {
             ended.unwrap();
@@ -156,7 +158,8 @@ impl Study {
         let begun = Instant::now();
         self.cluster.converged().await;
         let settled = Settled::After(begun.elapsed());
-        // What follows is also asked of the home, over links that may still be down where a third region has relayed.
+        // The reads below need direct links to the home region. Convergence does not imply that
+        // those links are up, since a third region can relay changes.
         self.cluster.linked().await;
         let records: Vec<RecordId> = self.history.records().into_iter().collect();
         let mut finals = BTreeMap::new();
@@ -209,7 +212,8 @@ fn text(value: &Value) -> String {
     value.as_str().unwrap().to_owned()
 }
 
-/// An entry of the ledger, as the contract shows it; none for the store's own records, which no client of a history writes.
+/// Parses a conflict log entry from the API. Returns `None` for system records, which the clients
+/// never write.
 fn ledger_entry(entry: &Value) -> Option<LedgerEntry> {
     let namespace = text(&entry["namespace"]).parse().ok()?;
     let record_type = RecordType::ALL
@@ -242,7 +246,7 @@ fn ledger_entry(entry: &Value) -> Option<LedgerEntry> {
 async fn a_history_with_regions_killed_again_and_again_passes_all_checkers() {
     let study = Study::begin(1).await;
     let dice = Dice::new(1, "kills");
-    // Many short lives, each ended at a random moment.
+    // Kill and restart random regions at short, random intervals.
     for _ in 0..10 {
         tokio::time::sleep(dice.up_to(Duration::from_millis(1500))).await;
         let region = &study.cluster.regions()[dice.index(3)];

@@ -1,5 +1,5 @@
-//! Where the clients of the simulation find what surrounds them, here: real time, HTTP over sockets, no recorder of
-//! everything. Has the shape of `simulations/world`, so that the same clients run in both.
+//! The environment for running the simulation's clients against real processes: real time, HTTP
+//! over sockets and a minimal recorder. Mirrors the interface of `simulations/world`.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -12,10 +12,10 @@ use bytes::Bytes;
 
 use crate::harness::Region;
 
-/// Bytes of a body: requests of the clients are small.
+/// Maximum request body size. The clients only send small requests.
 const BODY_BYTES_MAX: usize = 1 << 20;
 
-/// The time since the first look at it.
+/// Real time, measured from the first use.
 pub mod time {
     use std::sync::LazyLock;
     use std::time::Instant;
@@ -24,13 +24,12 @@ pub mod time {
 
     static BEGINNING: LazyLock<Instant> = LazyLock::new(Instant::now);
 
-    /// The time now.
     pub fn now() -> Moment {
         Moment::after(BEGINNING.elapsed())
     }
 }
 
-/// What happens, as far as clients know.
+/// Records the violations that clients detect.
 pub mod recorder {
     use std::fmt;
     use std::sync::Arc;
@@ -39,41 +38,38 @@ pub mod recorder {
 
     use crate::evidence::Violation;
 
-    /// Remembers what is wrong; clones share it.
+    /// A list of violations, shared between clones.
     #[derive(Clone, Default)]
     pub struct Recorder(Arc<Mutex<Vec<Violation>>>);
 
     impl Recorder {
-        /// Something happened.
+        /// Does nothing. Only the simulation traces events.
         pub fn event(&self, _text: impl fmt::Display) {}
 
-        /// A situation was reached.
+        /// Does nothing. Only the simulation counts situations.
         pub fn reached(&self, _situation: &'static str) {}
 
-        /// Something is wrong.
         pub fn violated(&self, checker: &'static str, detail: String) {
             self.0.lock().push(Violation { checker, detail });
         }
 
-        /// Everything that was wrong.
         pub fn violations(&self) -> Vec<Violation> {
             self.0.lock().clone()
         }
     }
 }
 
-/// What became of a request.
+/// The result of sending a request.
 #[derive(Debug)]
 pub enum Called {
-    /// It was answered.
     Answered(Response<Bytes>),
-    /// Nobody listens there: it was not taken.
+    /// No node was listening, so the request was not delivered.
     NotTaken,
-    /// No answer came in time, or the connection broke.
+    /// The request timed out or the connection broke.
     Lost,
 }
 
-/// The regions' HTTP endpoints; clones share it.
+/// An HTTP client for the regions' endpoints. Cheap to clone.
 #[derive(Clone)]
 pub struct Gateway {
     urls: Arc<BTreeMap<RegionId, String>>,
@@ -81,9 +77,9 @@ pub struct Gateway {
 }
 
 impl Gateway {
-    /// The endpoints of some regions.
     pub fn new(regions: &[Arc<Region>]) -> Self {
-        // No kept connections: one to a killed process would make a refusal look like a lost answer.
+        // Disable pooling. A stale connection to a killed process would make an undelivered request
+        // indistinguishable from a lost response.
         let client = reqwest::Client::builder()
             .pool_max_idle_per_host(0)
             .no_proxy()
@@ -99,7 +95,7 @@ impl Gateway {
         }
     }
 
-    /// Sends a request, and waits for the answer as long as `timeout` lasts. The network brings its own delay.
+    /// Sends a request and waits up to `timeout` for the response. No artificial delay is added.
     pub async fn call(
         &self,
         region: RegionId,
@@ -119,7 +115,7 @@ impl Gateway {
         let answered = match asked.await {
             Ok(answered) => answered,
             Err(error) if error.is_connect() && !error.is_timeout() => {
-                // As people do who find nobody there.
+                // Back off briefly, as a real client would.
                 tokio::time::sleep(Duration::from_millis(20)).await;
                 return Called::NotTaken;
             }

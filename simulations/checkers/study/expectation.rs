@@ -1,4 +1,4 @@
-//! What an answer says of the rows of its record: whether a row that holds this may be shown like that.
+//! Decides whether a row's state is consistent with a response.
 
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 
@@ -12,20 +12,20 @@ use crate::evidence::{Action, Answer, Shown};
 use super::journal::{ChangeNumber, Journal, RowFacts};
 use super::replay::Shows;
 
-/// What was shown of a record.
+/// Constraints that a read result places on a record's rows.
 #[derive(Debug)]
 pub(crate) struct Expectation<'a> {
     shown: &'a Shown,
     version: Option<Version>,
     tag: Option<&'a str>,
-    /// The one member that was asked for.
+    /// The member queried by a membership test.
     member: Option<&'a str>,
-    /// All that were shown.
+    /// The members returned by a listing.
     members: HashSet<&'a str>,
 }
 
 impl<'a> Expectation<'a> {
-    /// Of an answer to a read.
+    /// Builds the constraints for a read response.
     pub(crate) fn of_answer(action: &'a Action, answer: &'a Answer) -> Self {
         let member = match action {
             Action::Contains { member } => Some(member.as_str()),
@@ -39,7 +39,7 @@ impl<'a> Expectation<'a> {
         }
     }
 
-    /// Of a reading of the whole record.
+    /// Builds the constraints for a read of the whole record.
     pub(crate) fn of_shown(shown: &'a Shown) -> Self {
         let members = match shown {
             Shown::Members(members) => members.iter().map(String::as_str).collect(),
@@ -54,7 +54,7 @@ impl<'a> Expectation<'a> {
         }
     }
 
-    /// The members or fields that were shown to be there.
+    /// Returns the members or fields reported as present.
     pub(crate) fn parts(&self) -> Vec<&'a str> {
         match self.shown {
             Shown::Members(members) => members.iter().map(String::as_str).collect(),
@@ -64,7 +64,7 @@ impl<'a> Expectation<'a> {
         }
     }
 
-    /// Whether nothing was shown to be there: as of a record that was never touched.
+    /// Returns whether the result is consistent with a record that was never written.
     pub(crate) fn is_nothing(&self) -> bool {
         match self.shown {
             Shown::Absent | Shown::Total(0) | Shown::Member(false) | Shown::Nothing => true,
@@ -74,12 +74,12 @@ impl<'a> Expectation<'a> {
         }
     }
 
-    /// Whether anything was said of this row.
+    /// Returns whether the result constrains `row`.
     pub(crate) fn concerns(&self, row: &RowFacts<'_>) -> bool {
         self.member.is_none_or(|member| row.sub_key == Some(member))
     }
 
-    /// Whether a row that holds this is shown like that.
+    /// Returns whether the given row state is consistent with the result.
     pub(crate) fn fits(&self, journal: &Journal<'_>, row: &RowFacts<'_>, shows: Option<&Shows>) -> bool {
         let live = shows.map_or(&[][..], Shows::live);
         match self.shown {
@@ -119,13 +119,13 @@ impl<'a> Expectation<'a> {
         is_value && is_version && self.is_tag(entity_tag(journal, live).as_deref())
     }
 
-    /// Whether the tag that was shown, if any was, is this one.
+    /// Returns whether the response's entity tag, if any, equals `expected`.
     fn is_tag(&self, expected: Option<&str>) -> bool {
         self.tag.is_none_or(|tag| Some(tag.trim_matches('"')) == expected)
     }
 }
 
-/// What a write to a register left to be shown; none of a delete.
+/// Returns the value of a register write, or `None` for deletes and other changes.
 pub(crate) fn content<'a>(journal: &Journal<'a>, number: ChangeNumber) -> Option<&'a Bytes> {
     match journal.change(number).delta {
         Delta::Register { content, .. } => content.as_ref().map(|content| &content.payload),
@@ -133,7 +133,7 @@ pub(crate) fn content<'a>(journal: &Journal<'a>, number: ChangeNumber) -> Option
     }
 }
 
-/// What a change of an object or upload left to be shown.
+/// Returns the value written by an object or upload change, if any.
 pub(crate) fn object_value(journal: &Journal<'_>, number: ChangeNumber) -> Option<ObjectValue> {
     match journal.change(number).delta {
         Delta::ObjectPut {
@@ -146,7 +146,7 @@ pub(crate) fn object_value(journal: &Journal<'_>, number: ChangeNumber) -> Optio
     }
 }
 
-/// Whether two writes of one row have left the same, or both nothing.
+/// Returns whether two changes to a row wrote the same value, or both wrote no value.
 pub(crate) fn is_equal(journal: &Journal<'_>, one: ChangeNumber, other: ChangeNumber) -> bool {
     let left = |number| {
         let object = object_value(journal, number);
@@ -155,7 +155,8 @@ pub(crate) fn is_equal(journal: &Journal<'_>, one: ChangeNumber, other: ChangeNu
     left(one) == left(other)
 }
 
-/// The versions of a register that readers are shown, in the order given: of equal ones the first.
+/// Returns the register versions visible to readers, in the given order. Only the first of several
+/// identical values is included.
 pub(crate) fn visible<'a>(journal: &Journal<'a>, live: &[ChangeNumber]) -> Vec<(ChangeNumber, &'a Bytes)> {
     let mut visible: Vec<(ChangeNumber, &Bytes)> = Vec::new();
     for number in live {
@@ -168,7 +169,7 @@ pub(crate) fn visible<'a>(journal: &Journal<'a>, live: &[ChangeNumber]) -> Vec<(
     visible
 }
 
-/// The entity tag of a register with these versions, without quotes; none if nothing is visible.
+/// Returns a register's unquoted entity tag, or `None` if no version is visible.
 pub(crate) fn entity_tag(journal: &Journal<'_>, live: &[ChangeNumber]) -> Option<String> {
     let visible = visible(journal, live).into_iter();
     let versions = visible.map(|(number, _)| journal.change(number).version.to_string());
@@ -176,7 +177,7 @@ pub(crate) fn entity_tag(journal: &Journal<'_>, live: &[ChangeNumber]) -> Option
     (!versions.is_empty()).then(|| versions.join("+"))
 }
 
-/// The entity tag of a member that these adds keep in its set, without quotes; none if it is not there.
+/// Returns a set member's unquoted entity tag, or `None` if it has no live adds.
 pub(crate) fn member_tag(journal: &Journal<'_>, live: &[ChangeNumber]) -> Option<String> {
     let mut adds: Vec<_> = live.iter().map(|number| journal.change(*number).dot).collect();
     adds.sort_unstable();
@@ -184,7 +185,7 @@ pub(crate) fn member_tag(journal: &Journal<'_>, live: &[ChangeNumber]) -> Option
     (!adds.is_empty()).then(|| adds.join("+"))
 }
 
-/// What a put of a field left to be shown.
+/// Returns the value written by a field put.
 pub(crate) fn field_value<'a>(journal: &Journal<'a>, number: ChangeNumber) -> Option<&'a Bytes> {
     match journal.change(number).delta {
         Delta::FieldPut { value, .. } => Some(value),
@@ -207,7 +208,8 @@ fn fits_field(
     }
 }
 
-/// Values are kept as they were sent, but whoever has recorded an answer may have read and written it again.
+/// Compares two JSON values, ignoring formatting. Values are stored verbatim, but the client that
+/// recorded a response may have reserialized them.
 pub(crate) fn is_same_json(shown: &str, held: &[u8]) -> bool {
     if shown.as_bytes() == held {
         return true;

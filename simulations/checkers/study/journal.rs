@@ -1,7 +1,7 @@
-//! All commits and changes that are in any region's log, each once, numbered; and the logs as lists of them.
+//! A deduplicated, numbered index of the commits and changes in all regions' logs.
 //!
-//! A commit is what its origin logged first. That other regions' copies equal it, and that logs are in causal order,
-//! is for the checker of causal delivery to say.
+//! The first logged instance of a commit is authoritative. The causal delivery checker verifies
+//! that replicated instances match it and that logs are causally ordered.
 
 use std::collections::{BTreeMap, HashMap};
 
@@ -12,28 +12,28 @@ use atoll::model::vector::Dot;
 
 use crate::evidence::{Evidence, Moment};
 
-/// A commit, by the order in which commits were first logged.
+/// Index of a commit, in the order that commits were first logged.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(crate) struct CommitNumber(pub(crate) usize);
 
-/// A change, by the order in which changes were first logged.
+/// Index of a change, in the order that changes were first logged.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(crate) struct ChangeNumber(pub(crate) usize);
 
-/// A register, a counter, a member of a set or a field of a map that any change is for.
+/// Index of a row (a register, counter, set member or map field) with at least one change.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(crate) struct RowNumber(pub(crate) usize);
 
-/// A record that any change is for.
+/// Index of a record with at least one change.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(crate) struct RecordNumber(pub(crate) usize);
 
 #[derive(Debug)]
 pub(crate) struct CommitFacts<'a> {
-    /// As it was logged first.
+    /// The first logged instance of the commit.
     pub(crate) commit: &'a Commit,
     pub(crate) partition: PartitionId,
-    /// The others follow.
+    /// The commit's changes are numbered consecutively from here.
     pub(crate) first_change: ChangeNumber,
 }
 
@@ -42,20 +42,20 @@ pub(crate) struct ChangeFacts<'a> {
     pub(crate) commit: CommitNumber,
     pub(crate) partition: PartitionId,
     pub(crate) dot: Dot,
-    /// The version that it gives to what it writes.
+    /// Version assigned to the written value.
     pub(crate) version: Version,
     pub(crate) row: RowNumber,
     pub(crate) delta: &'a Delta,
-    /// What an addition to a counter adds: its replica's totals less those that it had before.
+    /// For a counter addition, the difference from its replica's previous totals.
     pub(crate) amount: i128,
 }
 
 #[derive(Debug)]
 pub(crate) struct RowFacts<'a> {
     pub(crate) record: RecordNumber,
-    /// Its place among the rows of the record.
+    /// Index among the record's rows.
     pub(crate) place: usize,
-    /// Member or field; none for registers and counters.
+    /// Member or field name. `None` for registers and counters.
     pub(crate) sub_key: Option<&'a str>,
     pub(crate) changes: Vec<ChangeNumber>,
 }
@@ -63,7 +63,7 @@ pub(crate) struct RowFacts<'a> {
 #[derive(Debug)]
 pub(crate) struct RecordFacts<'a> {
     pub(crate) id: &'a RecordId,
-    /// That of its first change.
+    /// Partition of the record's first change.
     pub(crate) partition: PartitionId,
     pub(crate) rows: Vec<RowNumber>,
 }
@@ -71,21 +71,23 @@ pub(crate) struct RecordFacts<'a> {
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct LogEntry {
     pub(crate) commit: CommitNumber,
-    /// When it became durable.
+    /// Time at which the entry became durable.
     pub(crate) at: Moment,
 }
 
 /// The logs of one region.
 #[derive(Debug, Default)]
 pub(crate) struct RegionLogs {
-    /// In log order.
+    /// Each partition's entries, in log order.
     pub(crate) partitions: BTreeMap<PartitionId, Vec<LogEntry>>,
-    /// By commit: its place in the log of its partition, counted from 1; 0 if it is not here.
+    /// One-based log position of each commit, indexed by commit number. Zero if not logged in this
+    /// region.
     places: Vec<usize>,
 }
 
 impl RegionLogs {
-    /// Where a commit stands in the log of its partition, counted from 1; none if it is not here.
+    /// Returns a commit's one-based position in its partition's log, or `None` if this region has
+    /// not logged it.
     pub(crate) fn place(&self, commit: CommitNumber) -> Option<usize> {
         self.places.get(commit.0).copied().filter(|place| *place > 0)
     }
@@ -97,14 +99,14 @@ impl RegionLogs {
             self.places.resize(entry.commit.0 + 1, 0);
         }
         let place = &mut self.places[entry.commit.0];
-        // What is logged a second time stays where it was first.
+        // A duplicate commit keeps its first position.
         if *place == 0 {
             *place = log.len();
         }
     }
 }
 
-/// All that was logged.
+/// Index of everything logged during a run.
 #[derive(Debug, Default)]
 pub(crate) struct Journal<'a> {
     pub(crate) commits: Vec<CommitFacts<'a>>,
@@ -112,7 +114,7 @@ pub(crate) struct Journal<'a> {
     rows: Vec<RowFacts<'a>>,
     records: Vec<RecordFacts<'a>>,
     pub(crate) logs: BTreeMap<RegionId, RegionLogs>,
-    /// By partition and first change.
+    /// Keyed by partition and the dot of the commit's first change.
     commit_numbers: HashMap<(PartitionId, Dot), CommitNumber>,
     record_numbers: HashMap<&'a RecordId, RecordNumber>,
     row_numbers: HashMap<(RecordNumber, Option<&'a str>), RowNumber>,
@@ -120,7 +122,7 @@ pub(crate) struct Journal<'a> {
 }
 
 impl<'a> Journal<'a> {
-    /// Reads all logs.
+    /// Indexes all logs in `evidence`.
     pub(crate) fn new(evidence: &'a Evidence) -> Self {
         let mut journal = Self::default();
         for logged in &evidence.logged {
@@ -162,72 +164,73 @@ impl<'a> Journal<'a> {
         (0..self.records.len()).map(RecordNumber)
     }
 
-    /// The record that a change is for.
+    /// Returns the record that a change modifies.
     pub(crate) fn record_of(&self, change: ChangeNumber) -> &RecordFacts<'a> {
         self.record(self.row(self.change(change).row).record)
     }
 
-    /// The number of a record; none if nothing was ever logged for it.
+    /// Returns a record's number, or `None` if it has no logged changes.
     pub(crate) fn record_number(&self, record: &RecordId) -> Option<RecordNumber> {
         self.record_numbers.get(record).copied()
     }
 
-    /// The row of a member or field.
+    /// Returns the row of a member or field.
     pub(crate) fn part(&self, record: RecordNumber, part: &str) -> Option<RowNumber> {
         self.row_numbers.get(&(record, Some(part))).copied()
     }
 
-    /// The change that gave a record a version.
+    /// Returns the change that created `version` of `record`.
     pub(crate) fn change_of(&self, record: &RecordId, version: Version) -> Option<ChangeNumber> {
         let record = self.record_number(record)?;
         self.versions.get(&(record, version)).copied()
     }
 
-    /// The log of a partition in a region.
+    /// Returns a partition's log in `region`.
     pub(crate) fn log(&self, region: RegionId, partition: PartitionId) -> &[LogEntry] {
         let logs = self.logs.get(&region);
         let log = logs.and_then(|logs| logs.partitions.get(&partition));
         log.map_or(&[], Vec::as_slice)
     }
 
-    /// Where a change stands in the log of its partition in a region, counted from 1; none if it is not there.
+    /// Returns the one-based log position of a change's commit, or `None` if `region` has not
+    /// logged it.
     pub(crate) fn place(&self, region: RegionId, change: ChangeNumber) -> Option<usize> {
         self.logs.get(&region)?.place(self.change(change).commit)
     }
 
-    /// When a change became durable in a region.
+    /// Returns the time at which a change became durable in `region`.
     pub(crate) fn logged_at(&self, region: RegionId, change: ChangeNumber) -> Option<Moment> {
         let place = self.place(region, change)?;
         Some(self.log(region, self.change(change).partition)[place - 1].at)
     }
 
-    /// Whether one change was made with knowledge of another of the same partition.
+    /// Returns whether `later` causally follows `earlier`. Both must be in the same partition.
     pub(crate) fn has_seen(&self, later: ChangeNumber, earlier: ChangeNumber) -> bool {
         self.has_seen_dot(later, self.change(earlier).dot)
     }
 
-    /// The same of a change that is known by its dot.
+    /// Returns whether `later` causally follows the change identified by the dot `earlier`.
     pub(crate) fn has_seen_dot(&self, later: ChangeNumber, earlier: Dot) -> bool {
         let later = self.change(later);
         if later.dot.replica == earlier.replica {
-            // `<`: a change has not seen itself.
+            // A change does not follow itself.
             return earlier.seq < later.dot.seq;
         }
-        // `<=`: vectors name the last seq that was seen.
+        // Version vector entries are inclusive.
         earlier.seq <= self.commit(later.commit).commit.deps.get(&earlier.replica)
     }
 
-    /// Whether neither change was made with knowledge of the other.
+    /// Returns whether two distinct changes are causally unordered.
     pub(crate) fn are_concurrent(&self, one: ChangeNumber, other: ChangeNumber) -> bool {
         one != other && !self.has_seen(one, other) && !self.has_seen(other, one)
     }
 
-    /// The total order of last-write-wins.
+    /// Returns the change's sort key in the last-write-wins total order.
     pub(crate) fn rank(&self, change: ChangeNumber) -> (Version, Dot) {
         (self.change(change).version, self.change(change).dot)
     }
 
-    // --- reading
+    // --- indexing
 
     fn take_commit(&mut self, partition: PartitionId, commit: &'a Commit) -> CommitNumber {
         let next = CommitNumber(self.commits.len());
@@ -295,7 +298,8 @@ impl<'a> Journal<'a> {
         })
     }
 
-    /// A counter's changes carry totals; what each adds is the difference to the one before it of its replica.
+    /// Computes the amount of each counter addition. Changes carry running totals, so the amount is
+    /// the difference from the same replica's previous change.
     fn work_out_amounts(&mut self) {
         for row in &self.rows {
             let mut additions: Vec<(Dot, ChangeNumber, i128)> = Vec::new();

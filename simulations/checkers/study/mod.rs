@@ -1,10 +1,10 @@
-//! What several checkers need to know, worked out once for all of them: a pure function of the evidence.
+//! Analysis shared by the checkers, computed once as a pure function of the evidence.
 //!
-//! Nothing here calls the code that is judged to find out what should be there. From the store it takes the plain data
-//! of changes, commits and vectors; what they mean is said here a second time, from the definitions: a change has seen
-//! what its commit depends on, and what came before it from its own replica.
+//! Expected results never come from the code under test. This module uses the store's plain data
+//! types for changes, commits and version vectors, but reimplements their semantics: a change
+//! causally follows its commit's dependencies and all earlier changes from its replica.
 //!
-//! Where nobody could look inside, the journal is empty and there are no windows.
+//! Without logs, the journal is empty and operations have no windows.
 
 pub(crate) mod expectation;
 pub(crate) mod journal;
@@ -22,16 +22,16 @@ pub(crate) use journal::{ChangeNumber, CommitNumber, Journal, RecordNumber, RowN
 pub(crate) use replay::{Replay, Shows};
 pub(crate) use windows::Window;
 
-/// What an operation did, by the version that its answer named.
+/// An operation's effect, identified by the version in its response.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Effect {
-    /// It was a read, or its answer does not say: it was refused, or nobody knows.
+    /// A read, a rejected write or a write with an unknown outcome.
     NotSaid,
-    /// It was done, and there was nothing to change.
+    /// A successful write that changed nothing.
     Nothing,
-    /// This is its last change, or its only one.
+    /// A successful write, with its last change.
     Change(ChangeNumber),
-    /// It was done, but what it did is in nobody's log.
+    /// An acknowledged write that is missing from all logs.
     Missing,
 }
 
@@ -49,22 +49,22 @@ impl Effect {
     }
 }
 
-/// The evidence, and what follows from it.
+/// A run's evidence and the facts derived from it.
 #[derive(Debug)]
 pub(crate) struct Study<'a> {
     pub(crate) evidence: &'a Evidence,
-    /// All commits and changes that are in any log.
+    /// Commits and changes from all logs.
     pub(crate) journal: Journal<'a>,
-    /// What each region's rows went through.
+    /// Row histories for each region.
     pub(crate) replays: BTreeMap<RegionId, Replay>,
-    /// What each operation did, in the order of the operations.
+    /// Effect of each operation, in operation order.
     effects: Vec<Effect>,
-    /// Where in its region's log each operation took place, in the order of the operations.
+    /// Log window of each operation, in operation order.
     windows: Vec<Option<Window>>,
 }
 
 impl<'a> Study<'a> {
-    /// Works everything out.
+    /// Analyzes `evidence`.
     pub(crate) fn new(evidence: &'a Evidence) -> Self {
         let journal = Journal::new(evidence);
         let replay = |region: &RegionId| (*region, Replay::new(&journal, &journal.logs[region]));
@@ -83,18 +83,18 @@ impl<'a> Study<'a> {
         }
     }
 
-    /// Whether somebody could look inside. If not, only what clients saw can be judged.
+    /// Returns whether logs were recorded. Without them, only client observations can be checked.
     pub(crate) fn has_logs(&self) -> bool {
         !self.evidence.logged.is_empty()
     }
 
-    /// The regions in the end, if they were given the time to exchange everything and did. Else the end says nothing.
+    /// Iterates over the final state of each region. Yields nothing unless the regions converged.
     pub(crate) fn settled_regions(&self) -> impl Iterator<Item = (&'a RegionId, &'a FinalRegion)> + use<'a> {
         let is_settled = matches!(self.evidence.settled, Settled::After(_));
         self.evidence.finals.iter().filter(move |_| is_settled)
     }
 
-    /// Operations with what they did and where.
+    /// Iterates over the operations with their effects and log windows.
     pub(crate) fn operations(&self) -> impl Iterator<Item = (&'a Operation, Effect, Option<&Window>)> + '_ {
         let operations = self.evidence.operations.iter();
         let facts = self.effects.iter().zip(&self.windows);

@@ -1,5 +1,6 @@
-//! What a row must hold in the end, from the set of all its changes alone, in no order: what nobody who replaces or
-//! removes has seen. The definitions of docs/consistency.md and decision 0004, not the steps of the merge.
+//! Reference model that computes a row's final state from the unordered set of its changes. A
+//! change survives unless an overwrite or removal observed it. This follows the definitions in
+//! docs/consistency.md and decision 0004, independently of the merge algorithm.
 
 use std::collections::{HashMap, HashSet};
 
@@ -10,17 +11,17 @@ use atoll::model::vector::Dot;
 use super::journal::{ChangeNumber, Journal, RowNumber};
 use super::replay::{Shows, is_lww};
 
-/// What has been seen of a row by some of its changes.
+/// The combined causal history of a subset of a row's changes.
 #[derive(Debug, Default)]
 pub(crate) struct Frontier {
-    /// Up to where.
+    /// Highest observed sequence number for each replica.
     seen: HashMap<ReplicaId, Seq>,
-    /// What clients named one by one.
+    /// Dots that clients listed explicitly in a causal context.
     named: HashSet<Dot>,
 }
 
 impl Frontier {
-    /// What those changes of a row have seen that `counts` picks.
+    /// Builds the frontier of the row's changes that match `counts`.
     pub(crate) fn of(journal: &Journal<'_>, row: RowNumber, counts: impl Fn(&Delta) -> bool) -> Self {
         let mut frontier = Self::default();
         for number in &journal.row(row).changes {
@@ -31,10 +32,10 @@ impl Frontier {
         frontier
     }
 
-    /// Whether a change of the row is among what was seen.
+    /// Returns whether the frontier includes the given change to the row.
     pub(crate) fn covers(&self, journal: &Journal<'_>, number: ChangeNumber) -> bool {
         let dot = journal.change(number).dot;
-        // `<=`: entries name the last seq that was seen.
+        // Entries are inclusive.
         self.seen.get(&dot.replica).is_some_and(|seen| dot.seq <= *seen) || self.named.contains(&dot)
     }
 
@@ -49,7 +50,7 @@ impl Frontier {
             self.named.extend(seen);
             return;
         }
-        // It has seen all of its own replica before it.
+        // A change follows all earlier changes from its replica.
         let own = Dot {
             seq: change.dot.seq - 1,
             ..change.dot
@@ -62,17 +63,17 @@ impl Frontier {
     }
 }
 
-/// Whether a change takes away what it has seen.
+/// Returns whether a change supersedes the changes it observed.
 pub(crate) fn takes_away(delta: &Delta) -> bool {
     !matches!(delta, Delta::CounterTotals { .. })
 }
 
-/// Whether a change leaves something in its row.
+/// Returns whether a change stores a value in its row.
 pub(crate) fn leaves_something(delta: &Delta) -> bool {
     !delta.is_removal()
 }
 
-/// What a row must hold once everything has reached everybody.
+/// Computes a row's expected state after all changes have replicated.
 pub(crate) fn final_state(journal: &Journal<'_>, row: RowNumber) -> Shows {
     let frontier = Frontier::of(journal, row, takes_away);
     let changes = &journal.row(row).changes;
@@ -86,7 +87,7 @@ pub(crate) fn final_state(journal: &Journal<'_>, row: RowNumber) -> Shows {
             Delta::CounterTotals { .. } | Delta::CounterFloors { .. }
         )
     };
-    // A counter of which all was reset is not there.
+    // A fully reset counter is absent.
     if !live.is_empty() && changes.iter().any(is_counter) {
         return Shows::Total(live.iter().map(|number| journal.change(*number).amount).sum());
     }

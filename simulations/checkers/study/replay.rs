@@ -1,5 +1,5 @@
-//! What the rows of one region went through, worked out from its log by an interpretation of its own: change by change,
-//! the adds and versions that nothing applied so far had seen.
+//! Reconstructs a region's row histories by replaying its log against an independent model. After
+//! each change, a row holds the adds and versions that no applied change has superseded.
 
 use atoll::model::change::{ConflictPolicy, Delta, Replaces};
 use atoll::model::object::NULL_VERSION;
@@ -7,17 +7,18 @@ use atoll::model::object::NULL_VERSION;
 use super::expectation::is_equal;
 use super::journal::{ChangeNumber, Journal, RecordNumber, RegionLogs, RowNumber};
 
-/// What a row holds.
+/// The logical state of a row.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Shows {
-    /// Of a register or field: its versions, highest first. Of a member: its adds. Of a counter nothing: it is not there.
+    /// The versions of a register or field (highest first), or the adds of a set member. Empty for
+    /// an absent counter.
     Live(Vec<ChangeNumber>),
-    /// Of a counter.
+    /// The value of a counter.
     Total(i128),
 }
 
 impl Shows {
-    /// The versions or adds; none of a counter.
+    /// Returns the live versions or adds. Empty for counters.
     pub(crate) fn live(&self) -> &[ChangeNumber] {
         match self {
             Self::Live(live) => live,
@@ -26,34 +27,32 @@ impl Shows {
     }
 }
 
-/// A row after a change.
+/// A row's state after one change.
 #[derive(Debug)]
 pub(crate) struct Step {
-    /// The place of the commit in the log of its partition, counted from 1.
+    /// One-based position of the commit in its partition's log.
     pub(crate) place: usize,
-    /// The change.
     pub(crate) change: ChangeNumber,
-    /// What the row held then.
     pub(crate) shows: Shows,
 }
 
-/// All rows of one region.
+/// The history of every row in one region.
 #[derive(Debug)]
 pub(crate) struct Replay {
-    /// By row: what it went through.
+    /// Row histories, indexed by row number.
     rows: Vec<Vec<Step>>,
-    /// By change: its position among the steps of its row; none if it is not here.
+    /// Index of each change in its row's history, or `None` if this region has not applied it.
     positions: Vec<Option<usize>>,
-    /// By record: the steps of its rows in the order of the log, as row and position among the row's steps.
+    /// Each record's steps in log order, as pairs of row and index into that row's history.
     records: Vec<Vec<(RowNumber, usize)>>,
-    /// By row: of a counter, the additions that no reset has seen.
+    /// For each counter row, the additions that no reset has observed.
     additions: Vec<Vec<ChangeNumber>>,
-    /// Versions that conflict resolution took out of sight, in the order of the logs of the partitions.
+    /// Versions hidden by conflict resolution, in log order within each partition.
     pub(crate) losers: Vec<ChangeNumber>,
 }
 
 impl Replay {
-    /// Applies everything that a region has logged, in the order in which it did.
+    /// Replays a region's logs in order.
     pub(crate) fn new(journal: &Journal<'_>, logs: &RegionLogs) -> Self {
         let mut replay = Self {
             rows: journal.rows().map(|_| Vec::new()).collect(),
@@ -65,7 +64,7 @@ impl Replay {
         for log in logs.partitions.values() {
             for (position, entry) in log.iter().enumerate() {
                 let place = position + 1;
-                // What is logged a second time counts once.
+                // Apply duplicate commits only once.
                 if logs.place(entry.commit) != Some(place) {
                     continue;
                 }
@@ -79,27 +78,31 @@ impl Replay {
         replay
     }
 
-    /// What a row held after so many commits of its partition; none if there was no row.
+    /// Returns a row's state after `place` commits in its partition, or `None` if the row did not
+    /// exist yet.
     pub(crate) fn at(&self, row: RowNumber, place: usize) -> Option<&Shows> {
         let steps = &self.rows[row.0];
-        // `<=`: the commit at this place was applied.
+        // Include the commit at this position.
         let count = steps.partition_point(|step| step.place <= place);
         steps[..count].last().map(|step| &step.shows)
     }
 
-    /// What a row held right after a change; none if the change is not here.
+    /// Returns the row's state immediately after `change`, or `None` if this region has not applied
+    /// it.
     pub(crate) fn after(&self, journal: &Journal<'_>, change: ChangeNumber) -> Option<&Shows> {
         let (steps, position) = self.find(journal, change)?;
         Some(&steps[position].shows)
     }
 
-    /// What a row held right before a change: the outer none if the change is not here, the inner one if there was no row.
+    /// Returns the row's state immediately before `change`. Returns `None` if this region has not
+    /// applied the change, and `Some(None)` if the row did not exist yet.
     pub(crate) fn before(&self, journal: &Journal<'_>, change: ChangeNumber) -> Option<Option<&Shows>> {
         let (steps, position) = self.find(journal, change)?;
         Some(steps[..position].last().map(|step| &step.shows))
     }
 
-    /// What a row of the same record held right before a change was made, wherever in its commit that was.
+    /// Returns the state of any row of the same record immediately before `change`, including the
+    /// effects of earlier changes in the same commit.
     pub(crate) fn beside(&self, row: RowNumber, place: usize, change: ChangeNumber) -> Option<&Shows> {
         let steps = &self.rows[row.0];
         let is_before = |step: &Step| (step.place, step.change) < (place, change);
@@ -107,19 +110,19 @@ impl Replay {
         steps[..count].last().map(|step| &step.shows)
     }
 
-    /// What a row went through.
+    /// Returns a row's history.
     pub(crate) fn steps(&self, row: RowNumber) -> &[Step] {
         &self.rows[row.0]
     }
 
-    /// What the rows of a record went through, in the order of the log.
+    /// Iterates over the steps of all of a record's rows in log order.
     pub(crate) fn steps_of(&self, record: RecordNumber) -> impl Iterator<Item = (RowNumber, &Step)> {
         self.records[record.0]
             .iter()
             .map(|(row, position)| (*row, &self.rows[row.0][*position]))
     }
 
-    /// As [`Replay::steps_of`], what came after so many commits.
+    /// Like [`Replay::steps_of`], but skips the first `place` commits.
     pub(crate) fn steps_after(
         &self,
         record: RecordNumber,
@@ -164,10 +167,11 @@ impl Replay {
         self.records[record.0].push((row, position));
     }
 
-    /// The sum of the additions here that no reset here had seen.
+    /// Applies a counter change and returns the sum of the additions that no applied reset has
+    /// observed.
     fn total_after(&mut self, journal: &Journal<'_>, row: RowNumber, change: ChangeNumber) -> i128 {
         let additions = &mut self.additions[row.0];
-        // Whoever resets has seen what it resets, so that an addition always comes before its reset.
+        // A reset only affects additions it observed, and those always precede it in the log.
         if let Delta::CounterFloors { .. } = journal.change(change).delta {
             additions.retain(|earlier| !journal.has_seen(change, *earlier));
             return additions
@@ -184,7 +188,7 @@ impl Replay {
     }
 }
 
-/// Whether a change of a register takes the place of an earlier version.
+/// Returns whether `change` supersedes the version written by `earlier`.
 pub(crate) fn replaces(journal: &Journal<'_>, change: ChangeNumber, earlier: ChangeNumber) -> bool {
     let is_named = match journal.change(change).delta {
         Delta::Register {
@@ -196,7 +200,7 @@ pub(crate) fn replaces(journal: &Journal<'_>, change: ChangeNumber, earlier: Cha
     is_named && journal.has_seen(change, earlier)
 }
 
-/// Whether a version is kept only while it ranks highest.
+/// Returns whether a version is retained only while it ranks highest.
 pub(crate) fn is_lww(journal: &Journal<'_>, change: ChangeNumber) -> bool {
     match journal.change(change).delta {
         Delta::Register { policy, .. } => *policy == ConflictPolicy::Lww,
@@ -225,11 +229,11 @@ fn live_after(
         _ if matches!(delta, Delta::Register { .. }) || is_lww(journal, change) => {
             let loses = |number: &ChangeNumber| *number != winner && is_lww(journal, *number);
             let (mut losers, live): (Vec<_>, Vec<_>) = live.into_iter().partition(loses);
-            // Nobody misses what is there all the same.
+            // Losing to an identical value is not a conflict.
             losers.retain(|loser| !live.iter().any(|left| is_equal(journal, *left, *loser)));
             (live, losers)
         }
-        // One of two values is hidden now: the one shown before, or the new one.
+        // Either the previously visible value or the new value is now hidden.
         Delta::FieldPut { .. } | Delta::ObjectPut { .. } | Delta::UploadPut { .. } => {
             let hidden = if winner == change {
                 shown_before

@@ -1,15 +1,16 @@
-//! Where in the log of its region each operation took place, as far as can be told from outside: after everything that
-//! was known to be visible when it began, and before everything that became durable after it had ended.
+//! Computes the range of log positions at which each operation could have taken effect: after
+//! everything known to be visible when it started, and before anything that became durable after it
+//! finished.
 //!
-//! Known to be visible is what was acknowledged, or shown by a read, before. A read is taken to be as early as it can be
-//! (its first fitting place), which leaves most room for those after it. So if this finds a place for every read, the
-//! log is a linearization of them; if not, there is none.
+//! A commit is known to be visible once it has been acknowledged or observed by a read. Each read
+//! is assigned its earliest matching position, which constrains later reads the least. The log is
+//! therefore a valid linearization if and only if every read gets a position.
 //!
-//! What a home region has answered is known to be visible at every home after it: there it is everything that the one
-//! before had at that place of its log.
+//! A response from a home region also constrains later home regions, which must have the earlier
+//! region's log up to that position.
 //!
-//! Two moments may be equal in simulated time. Then nothing is said about their order, except among the operations of
-//! one client, which does one at a time.
+//! Events at the same simulated time are unordered, unless they belong to the same client, which
+//! runs one operation at a time.
 
 use std::collections::{BTreeMap, HashMap};
 
@@ -22,32 +23,30 @@ use super::expectation::Expectation;
 use super::journal::{Journal, LogEntry, RecordNumber};
 use super::replay::Replay;
 
-/// Where an operation took place. Places count the commits of its partition in its region's log, from 1.
+/// The range of log positions at which an operation could have taken effect. Positions are
+/// one-based and count the commits in the partition's log in the operation's region.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Window {
-    /// The record.
     pub(crate) record: RecordNumber,
-    /// So many commits were known to be visible when it began.
+    /// Number of commits known to be visible when the operation started.
     pub(crate) lower: usize,
-    /// So many were durable when it ended.
+    /// Number of commits that were durable when the operation finished.
     pub(crate) upper: usize,
-    /// Of a read that was answered: the states within that are as it has shown; none if there is none.
+    /// For a successful read, the positions that match its result. `None` if no position matches.
     pub(crate) explained: Option<Explained>,
 }
 
-/// The first and the last place in a window at which a read fits.
+/// The first and last log positions in a window that match a read's result.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Explained {
-    /// The first.
     pub(crate) first: usize,
-    /// The last.
     pub(crate) last: usize,
-    /// Whether the rows were the same all the time between the two.
+    /// Whether the record was unchanged between the two positions.
     pub(crate) is_one_state: bool,
 }
 
-/// Where each operation took place, in their order; none where nothing was ever logged for its record, or where it has
-/// not ended.
+/// Returns each operation's window, in operation order. The window is `None` if the operation did
+/// not finish or its record has no logged changes.
 pub(crate) fn windows(
     evidence: &Evidence,
     journal: &Journal<'_>,
@@ -60,7 +59,7 @@ pub(crate) fn windows(
     let mut ended: Vec<(Moment, usize)> = ended.collect();
     ended.sort_unstable();
     let mut visible = Visible::default();
-    // The operations of a batch were begun at once: none of them is visible when another one begins.
+    // A batch's operations start together, so they share one lower bound.
     let mut batches: HashMap<BatchId, usize> = HashMap::new();
     for (end, position) in ended {
         let operation = &evidence.operations[position];
@@ -90,7 +89,8 @@ pub(crate) fn windows(
             Effect::Change(change) => journal.place(operation.region, change),
             _ => window.explained.map(|explained| explained.first),
         };
-        // What was not durable when it was acknowledged, or lacks what was known to be visible, is a finding of its own.
+        // Positions beyond the durable log are violations that are reported separately. Do not let
+        // them constrain later operations.
         if let Some(place) = place.filter(|place| *place <= window.upper) {
             visible.note(operation, partition, end, place);
         }
@@ -99,13 +99,13 @@ pub(crate) fn windows(
     windows
 }
 
-/// How many commits of a log were durable at a moment.
+/// Returns the number of commits in `log` that were durable at `moment`.
 pub(crate) fn durable_at(log: &[LogEntry], moment: Moment) -> usize {
-    // `<=`: what became durable at that very moment may have been part of the answer.
+    // A response may include commits that became durable at the same instant.
     log.partition_point(|entry| entry.at <= moment)
 }
 
-/// Moments from which on so many commits were known to be visible; both only grow.
+/// Pairs of time and number of commits known to be visible from then on. Both are monotonic.
 type Trail = Vec<(Moment, usize)>;
 
 fn lengthen(trail: &mut Trail, end: Moment, place: usize) {
@@ -115,21 +115,22 @@ fn lengthen(trail: &mut Trail, end: Moment, place: usize) {
 }
 
 fn known_before(trail: &Trail, started: Moment) -> usize {
-    // `<`: at the very moment at which another operation ends, this one may have begun before.
+    // If the times are equal, this operation may have started before the other finished.
     let count = trail.partition_point(|(moment, _)| *moment < started);
     trail[..count].last().map_or(0, |(_, place)| *place)
 }
 
-/// What homes have answered.
+/// Visibility established by responses from home regions.
 #[derive(Debug, Default)]
 struct Homes {
     trails: HashMap<PartitionId, BTreeMap<RegionId, Trail>>,
-    /// By the log of one region, and another region: up to which place the other's log has the first commits of the one.
+    /// Cached results of `places_in`, keyed by source region, partition and target region.
     places: HashMap<(RegionId, PartitionId, RegionId), Vec<usize>>,
 }
 
 impl Homes {
-    /// So many commits of the log where an operation was answered were known to be visible by the answers of other homes.
+    /// Returns the lower bound on the operation's log position implied by responses from other home
+    /// regions.
     fn before(&mut self, journal: &Journal<'_>, operation: &Operation, partition: PartitionId) -> usize {
         let trails = self.trails.get(&partition).into_iter().flatten();
         let others = trails.filter(|(region, _)| **region != operation.region);
@@ -146,7 +147,8 @@ impl Homes {
     }
 }
 
-/// For each commit of a log: the place at which another region has it and all before it. What it lacks lies behind the end.
+/// Maps each prefix of the `from` log to the position at which region `to` has the whole prefix.
+/// Prefixes with a missing commit map past the end of the log.
 fn places_in(journal: &Journal<'_>, from: (RegionId, PartitionId), to: RegionId) -> Vec<usize> {
     let (region, partition) = from;
     let there = journal.logs.get(&to);
@@ -161,12 +163,12 @@ fn places_in(journal: &Journal<'_>, from: (RegionId, PartitionId), to: RegionId)
     places.collect()
 }
 
-/// What was known to be visible, and since when.
+/// Tracks when commits became known to be visible.
 #[derive(Debug, Default)]
 struct Visible {
-    /// By log.
+    /// Visibility timeline for each log.
     trails: HashMap<(RegionId, PartitionId), Trail>,
-    /// The same for the operations of one client.
+    /// Highest position that each client has observed in each log.
     clients: HashMap<(ClientId, RegionId, PartitionId), usize>,
     homes: Homes,
 }
@@ -174,7 +176,7 @@ struct Visible {
 impl Visible {
     fn before(&mut self, journal: &Journal<'_>, operation: &Operation, partition: PartitionId) -> usize {
         if operation.promise == Promise::Node {
-            return 0; // Others may have shown more; what its session knows is looked at elsewhere.
+            return 0; // Node-local reads may lag. Sessions are checked separately.
         }
         let trail = self.trails.get(&(operation.region, partition));
         let by_all = trail.map_or(0, |trail| known_before(trail, operation.started));
@@ -203,7 +205,8 @@ impl Visible {
     }
 }
 
-/// The first and last place in the window at which all rows of the record are as shown.
+/// Finds the first and last positions in the window at which all of the record's rows match the
+/// read.
 fn explain(
     journal: &Journal<'_>,
     replay: &Replay,
@@ -245,7 +248,7 @@ fn explain(
             });
         }
         let Some(next) = next else { return found };
-        // Everything of one commit becomes visible at once.
+        // All changes in a commit become visible atomically.
         while let Some((number, step)) = steps.next_if(|(_, step)| step.place == next) {
             let row = journal.row(number);
             let is_misfit = expectation.concerns(row) && !expectation.fits(journal, row, Some(&step.shows));

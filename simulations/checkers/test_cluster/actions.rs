@@ -1,4 +1,4 @@
-//! Short ways to say what the clients of a test cluster do and are told.
+//! Shorthand constructors for client actions and results in checker tests.
 
 use std::time::Duration;
 
@@ -10,7 +10,7 @@ use crate::evidence::{Action, Condition, Moment, Outcome, Shown};
 
 use super::region::SIBLINGS;
 
-/// A record by `type/key`, or `siblings/key` for a register that keeps siblings.
+/// Parses a record ID from `type/key`. Use `siblings/key` for a register with the siblings policy.
 pub(crate) fn record(name: &str) -> RecordId {
     let (kind, key) = name.split_once('/').unwrap();
     let (namespace, record_type) = match kind {
@@ -54,7 +54,7 @@ pub(crate) fn members(add: &[&str], remove: &[&str]) -> Action {
     members_if(add, remove, Condition::None)
 }
 
-/// Adds or removes one member on a condition.
+/// Conditionally adds or removes one member.
 pub(crate) fn members_if(add: &[&str], remove: &[&str], condition: Condition) -> Action {
     Action::ChangeMembers {
         add: texts(add),
@@ -63,7 +63,7 @@ pub(crate) fn members_if(add: &[&str], remove: &[&str], condition: Condition) ->
     }
 }
 
-/// Sets and removes fields; values are JSON texts.
+/// Sets and removes fields. Values are JSON text.
 pub(crate) fn fields(set: &[(&str, &str)], remove: &[&str]) -> Action {
     let pairs = set.iter();
     Action::ChangeFields {
@@ -112,7 +112,7 @@ fn texts(texts: &[&str]) -> Vec<String> {
     texts.iter().map(|text| (*text).to_owned()).collect()
 }
 
-/// A number of milliseconds after the beginning.
+/// Returns the time `millis` milliseconds after the start of the run.
 pub(crate) fn moment(millis: u64) -> Moment {
     Moment::after(Duration::from_millis(millis))
 }

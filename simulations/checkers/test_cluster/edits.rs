@@ -1,4 +1,4 @@
-//! Breaking evidence on purpose, and looking for what the checkers say to it.
+//! Helpers for corrupting evidence and asserting on checker results.
 
 use std::sync::Arc;
 
@@ -9,7 +9,7 @@ use crate::evidence::{Action, Answer, Condition, Evidence, FinalRegion, Logged, 
 use super::super::{Study, check_all};
 use super::{record, region};
 
-/// Asserts that nothing is found, from inside and outside.
+/// Asserts that all checkers pass, with and without logs.
 pub(crate) fn assert_accepted(evidence: Evidence) {
     assert_eq!(check_all(&Study::new(&evidence)), []);
     assert_eq!(check_all(&Study::new(&super::from_outside(evidence))), []);
@@ -21,7 +21,7 @@ fn found_by(evidence: &Evidence, checker: &str) -> Vec<Violation> {
     violations
 }
 
-/// Asserts that a checker finds something that says so.
+/// Asserts that `checker` reports a violation whose message contains `part`.
 pub(crate) fn assert_found(evidence: &Evidence, checker: &str, part: &str) {
     let found = found_by(evidence, checker);
     assert!(
@@ -30,12 +30,13 @@ pub(crate) fn assert_found(evidence: &Evidence, checker: &str, part: &str) {
     );
 }
 
-/// Asserts that a checker finds nothing: for what is another one's finding, and for what must be excused.
+/// Asserts that `checker` reports no violations. Other checkers are ignored.
 pub(crate) fn assert_silent(evidence: &Evidence, checker: &str) {
     assert_eq!(found_by(evidence, checker), []);
 }
 
-/// Positions of the log entries of what an operation did, in all regions, or in one.
+/// Returns the indexes of an operation's log entries in the named region, or in all regions if
+/// `name` is `None`.
 pub(crate) fn entries(evidence: &Evidence, id: usize, name: Option<&str>) -> Vec<usize> {
     let version = evidence.operations[id].answer().unwrap().version.unwrap();
     let is_it = |logged: &Logged| {
@@ -49,13 +50,13 @@ pub(crate) fn entries(evidence: &Evidence, id: usize, name: Option<&str>) -> Vec
         .collect()
 }
 
-/// The log entry in a region of what an operation did.
+/// Returns an operation's log entry in the named region.
 pub(crate) fn entry<'a>(evidence: &'a mut Evidence, id: usize, name: &str) -> &'a mut Logged {
     let position = entries(evidence, id, Some(name))[0];
     &mut evidence.logged[position]
 }
 
-/// Changes a commit in all logs.
+/// Edits an operation's commit in every log.
 pub(crate) fn edit_commits(evidence: &mut Evidence, id: usize, edit: impl Fn(&mut Commit)) {
     for position in entries(evidence, id, None) {
         edit(Arc::make_mut(&mut evidence.logged[position].commit));
@@ -78,7 +79,7 @@ pub(crate) fn demand(evidence: &mut Evidence, id: usize, demanded: Condition) {
     }
 }
 
-/// Makes an answer show something else, and say nothing more of it.
+/// Replaces an operation's result and clears its version, tag and staleness.
 pub(crate) fn set_shown(evidence: &mut Evidence, id: usize, shown: &Shown) {
     *answer(evidence, id) = Answer {
         staleness_ms: None,
@@ -88,12 +89,12 @@ pub(crate) fn set_shown(evidence: &mut Evidence, id: usize, shown: &Shown) {
     };
 }
 
-/// A region in the end.
+/// Returns the final state of the named region.
 pub(crate) fn last<'a>(evidence: &'a mut Evidence, name: &str) -> &'a mut FinalRegion {
     evidence.finals.get_mut(&region(name)).unwrap()
 }
 
-/// Makes all regions show something of a record in the end.
+/// Sets the result of a record's final read in every region.
 pub(crate) fn show(evidence: &mut Evidence, name: &str, shown: &Shown) {
     for last in evidence.finals.values_mut() {
         last.reads.insert(record(name), shown.clone());

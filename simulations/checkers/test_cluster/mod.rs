@@ -1,7 +1,8 @@
-//! A cluster for the tests of the checkers: regions that execute operations with the store's own model, exchange commits
-//! in any causal order, and leave evidence. No clock, no network, no disk: whoever uses it says what happens next.
+//! An in-memory cluster for testing the checkers. Regions execute operations with the store's data
+//! model, exchange commits in any causal order and record evidence. There is no clock, network or
+//! disk: the test drives every step.
 //!
-//! That its histories are accepted shows that the checkers raise no false alarm about what the model does.
+//! The resulting histories are valid, so they also test the checkers for false positives.
 
 mod actions;
 mod edits;
@@ -40,7 +41,7 @@ pub(crate) use edits::{
 };
 use region::{NOW, Region, outcome, request_of};
 
-/// How many partitions test clusters have: more than one, so that records are spread.
+/// Number of partitions. Greater than one so that records span partitions.
 pub(crate) const PARTITIONS: u32 = 2;
 
 #[derive(Debug)]
@@ -49,12 +50,12 @@ pub(crate) struct Cluster {
     evidence: Evidence,
     millis: u64,
     order: u64,
-    /// By operation: what it came to, once it was executed.
+    /// Outcome of each executed operation, by operation ID.
     outcomes: BTreeMap<usize, Outcome>,
 }
 
 impl Cluster {
-    /// Regions that have seen nothing.
+    /// Creates a cluster of empty regions.
     pub(crate) fn new(names: &[&str]) -> Self {
         let region = |name: &&str| Region {
             replica: ReplicaId {
@@ -75,19 +76,19 @@ impl Cluster {
         }
     }
 
-    /// Lets a millisecond pass.
+    /// Advances time by one millisecond.
     pub(crate) fn tick(&mut self) -> Moment {
         self.millis += 1;
         moment(self.millis)
     }
 
-    /// Sets the clock of a region ahead.
+    /// Advances a region's HLC by `stamps`.
     pub(crate) fn set_ahead(&mut self, region: usize, stamps: u64) {
         let region = &mut self.regions[region];
         region.last_hlc = region.last_hlc.plus(stamps);
     }
 
-    /// Sends an operation.
+    /// Starts an operation and returns its ID.
     pub(crate) fn start(&mut self, client: u16, region: usize, name: &str, action: Action) -> usize {
         let started = self.tick();
         let id = self.evidence.operations.len();
@@ -107,7 +108,7 @@ impl Cluster {
         id
     }
 
-    /// The region of the operations executes them together: writes of one partition in one commit.
+    /// Executes operations from one region as a group. Writes to the same partition share a commit.
     pub(crate) fn execute(&mut self, ids: &[usize]) {
         let at = self.tick();
         for partition in partitions() {
@@ -126,23 +127,23 @@ impl Cluster {
         }
     }
 
-    /// The client gets the answer.
+    /// Delivers an executed operation's response to its client.
     pub(crate) fn end(&mut self, id: usize) {
         self.close(id, self.outcomes[&id].clone());
     }
 
-    /// The client never hears what became of it.
+    /// Ends an operation with an unknown outcome.
     pub(crate) fn forget(&mut self, id: usize) {
         self.close(id, Outcome::Unknown { status: None });
     }
 
-    /// The region says that it has done nothing. Only for what was not executed.
+    /// Rejects an operation with status 503. Panics if it was already executed.
     pub(crate) fn refuse(&mut self, id: usize) {
         assert!(!self.outcomes.contains_key(&id));
         self.close(id, refused(503));
     }
 
-    /// Executes operations together, and answers them.
+    /// Executes operations as a group and delivers their responses.
     pub(crate) fn answer_all(&mut self, ids: &[usize]) {
         self.execute(ids);
         for id in ids {
@@ -150,14 +151,14 @@ impl Cluster {
         }
     }
 
-    /// Sends an operation, and waits for the answer.
+    /// Runs one operation to completion and returns its ID.
     pub(crate) fn act(&mut self, client: u16, region: usize, name: &str, action: Action) -> usize {
         let id = self.start(client, region, name, action);
         self.answer_all(&[id]);
         id
     }
 
-    /// Sends operations as one batch.
+    /// Starts operations as one batch.
     pub(crate) fn start_batch(&mut self, client: u16, region: usize, parts: &[(&str, Action)]) -> Vec<usize> {
         let ids: Vec<usize> = parts
             .iter()
@@ -172,13 +173,13 @@ impl Cluster {
         ids
     }
 
-    /// The entity tag that a client was told last.
+    /// Returns the entity tag from the latest operation that received one.
     pub(crate) fn last_tag(&self) -> Option<String> {
         let answers = self.evidence.operations.iter().filter_map(Operation::answer);
         answers.filter_map(|answer| answer.tag.clone()).next_back()
     }
 
-    /// A write to a register that replaces all versions that a region holds.
+    /// Builds a register write whose causal context covers every version in `region`.
     pub(crate) fn merge(&self, region: usize, name: &str, value: &str) -> Action {
         let row = self.regions[region].tables.register(&record(name));
         let versions = row.versions().iter().map(|version| version.version().to_string());
@@ -189,7 +190,7 @@ impl Cluster {
         }
     }
 
-    /// One region takes from another's log up to so many commits that it lacks and can apply.
+    /// Replicates up to `count` missing, causally ready commits from one region to another.
     pub(crate) fn deliver(&mut self, from: usize, to: usize, mut count: usize) {
         for partition in partitions() {
             let log = self.regions[from]
@@ -214,7 +215,7 @@ impl Cluster {
         }
     }
 
-    /// Everybody gets everything.
+    /// Replicates all commits to all regions.
     pub(crate) fn deliver_all(&mut self) {
         let all = 0..self.regions.len();
         for _ in all.clone() {
@@ -226,7 +227,7 @@ impl Cluster {
         }
     }
 
-    /// A region tells how far it is.
+    /// Records an advertisement of the region's current version vectors.
     pub(crate) fn advertise(&mut self, region: usize) {
         let at = self.tick();
         for (partition, vector) in self.regions[region].vectors.clone() {
@@ -241,7 +242,7 @@ impl Cluster {
         }
     }
 
-    /// Delivers everything and takes down what is there in the end.
+    /// Completes replication, captures the final state and returns the evidence.
     pub(crate) fn finish(mut self) -> Evidence {
         self.deliver_all();
         for region in 0..self.regions.len() {
@@ -254,7 +255,7 @@ impl Cluster {
         self.evidence
     }
 
-    // --- inside
+    // --- internals
 
     fn operation(&self, id: usize) -> &Operation {
         &self.evidence.operations[id]
@@ -353,7 +354,7 @@ impl Cluster {
     }
 }
 
-/// What somebody who cannot look inside has of the same run.
+/// Removes logs and storage contents, leaving only the evidence available over HTTP.
 pub(crate) fn from_outside(mut evidence: Evidence) -> Evidence {
     evidence.logged.clear();
     evidence.advertised.clear();

@@ -1,4 +1,4 @@
-//! One region of a test cluster: its rows, and what requests and reads come to.
+//! One region of a test cluster: its in-memory tables and request handling.
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
@@ -20,10 +20,10 @@ use crate::evidence::{Action, Answer, Condition, Operation, Outcome, Shown};
 
 use super::actions::refused;
 
-/// The namespace whose registers keep siblings; all others are `lww`.
+/// The namespace with the siblings policy. All other namespaces use `lww`.
 pub(super) const SIBLINGS: &str = "siblings";
 
-/// Nothing expires in the tests.
+/// Fixed wall-clock time. Records never expire in these tests.
 pub(super) const NOW: WallTime = WallTime::from_millis(1_000_000);
 
 #[derive(Debug, Default)]
@@ -96,7 +96,7 @@ pub(super) struct Region {
 }
 
 impl Region {
-    /// What a read is answered now.
+    /// Evaluates a read against the current state.
     pub(super) fn read(&self, operation: &Operation) -> Answer {
         let tables = &self.tables;
         let mut answer = Answer {
@@ -124,7 +124,7 @@ impl Region {
         answer
     }
 
-    /// What reading a whole record shows.
+    /// Reads a whole record.
     pub(super) fn shown(&self, record: &RecordId) -> Shown {
         let tables = &self.tables;
         let parts = || tables.parts(record);
@@ -221,7 +221,7 @@ fn sub_keys(texts: &[String]) -> Vec<SubKey> {
     texts.iter().map(|text| SubKey::new(text).unwrap()).collect()
 }
 
-/// What a client is told.
+/// Converts a write result to the outcome seen by the client.
 pub(super) fn outcome(result: Result<Applied, WriteRefusal>) -> Outcome {
     match result {
         Ok(written) => Outcome::Done(Answer {

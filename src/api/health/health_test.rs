@@ -1,4 +1,4 @@
-//! Tests of probes and metrics over the surface.
+//! Tests of the health probe and metrics endpoints.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -15,7 +15,7 @@ const PUT: &str = "PUT /v1/data/shop/registers/k";
 
 #[tokio::test(start_paused = true)]
 async fn probes_tell_what_serves_and_why_not() {
-    // Nobody takes anything out of this queue: the disk hangs.
+    // Nothing drains this queue, which simulates a hung disk.
     let ports = NodePorts {
         committer: Arc::new(CommitQueue::default()),
         ..ports_on(&Arc::default())
@@ -91,7 +91,7 @@ async fn what_can_wait_is_refused_while_the_region_is_not_healthy() {
     let server = TestServer::start().await;
     let low = [("Atoll-Priority", "low")];
     server.send(PUT, &low, "x").await.expect(204);
-    // Without the other region this one is with no majority.
+    // Without the other region, this region has no quorum.
     let thresholds = HealthThresholds::default();
     tokio::time::sleep(Duration::from_millis(thresholds.quorum_lost_ms)).await;
     let probe = server.call("GET /health/region").await.expect(200);
@@ -104,6 +104,6 @@ async fn what_can_wait_is_refused_while_the_region_is_not_healthy() {
     let normal = [("Atoll-Priority", "normal")];
     server.send(PUT, &normal, "x").await.expect(204);
     server.call("GET /v1/data/shop/registers/k").await.expect(200);
-    // Operators are never refused.
+    // Operator requests are never shed.
     server.send("GET /v1/cluster/status", &low, "").await.expect(200);
 }

@@ -1,4 +1,5 @@
-//! Metrics for Prometheus, in both of its formats: what is fit for one is refused by strict readers of the other.
+//! The Prometheus metrics endpoint. Supports both the classic text format and OpenMetrics, because
+//! strict parsers of one format reject the other.
 
 use std::fmt::Write as _;
 
@@ -8,10 +9,10 @@ use axum::http::{HeaderMap, HeaderValue, Response, StatusCode, header};
 use crate::api::problem::Problem;
 use crate::api::{Api, answer};
 
-/// The text format that everything reads.
+/// Media type of the classic text format, which all scrapers support.
 const TEXT: &str = "text/plain; version=0.0.4; charset=utf-8";
 
-/// Its successor, for those who ask for it.
+/// Media type of OpenMetrics, which is served on request.
 const OPEN_METRICS: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
 
 pub(super) async fn get(api: &Api, headers: &HeaderMap) -> Result<Response<Body>, Problem> {
@@ -26,7 +27,8 @@ pub(super) async fn get(api: &Api, headers: &HeaderMap) -> Result<Response<Body>
     Ok(answer::raw(StatusCode::OK, media_type, text))
 }
 
-/// Whether who asks wants OpenMetrics at least as much as the older format (RFC 9110, 12.5.1).
+/// Returns whether `Accept` ranks OpenMetrics at least as high as the classic format (RFC 9110,
+/// 12.5.1).
 fn prefers_open_metrics(headers: &HeaderMap) -> bool {
     let (mut open_metrics, mut text) = (0.0_f64, 0.0_f64);
     let accepted = headers.get_all(header::ACCEPT).iter();
@@ -47,14 +49,16 @@ fn prefers_open_metrics(headers: &HeaderMap) -> bool {
     open_metrics > 0.0 && open_metrics >= text
 }
 
-/// OpenMetrics in the older format: there a family is called as its samples are, what only informs is a gauge, and the end has no
-/// mark. A reader of that format refuses all of a text with a type that it does not know.
+/// Converts OpenMetrics to the classic text format.
+///
+/// Families take the name of their samples, info metrics become gauges, and the EOF marker is
+/// dropped. Classic parsers reject the whole scrape if it contains an unknown type.
 fn classic(open_metrics: &str) -> String {
     let mut text = String::with_capacity(open_metrics.len());
     let mut help = None;
     for line in open_metrics.lines() {
         if let Some(described) = line.strip_prefix("# HELP ") {
-            // Its name depends on the type, which comes next.
+            // The family name depends on the type, which is on the next line.
             help = described.split_once(' ').map(|(_, words)| words);
         } else if let Some((name, kind)) = line
             .strip_prefix("# TYPE ")
@@ -66,7 +70,7 @@ fn classic(open_metrics: &str) -> String {
                 "unknown" => ("", "untyped"),
                 _ => ("", kind),
             };
-            // Writing into a string does not fail.
+            // Writing to a `String` cannot fail.
             if let Some(words) = help.take() {
                 let _ = writeln!(text, "# HELP {name}{ending} {words}");
             }

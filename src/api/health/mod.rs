@@ -1,5 +1,5 @@
-//! Health for probes, metrics, and the OpenAPI document. Answers always, also when all else is refused: no admission, nothing of a query
-//! refused.
+//! Health probes, metrics and the OpenAPI document. These endpoints bypass admission control and
+//! query validation, so they respond even when all other requests are rejected.
 
 mod metrics;
 mod probes;

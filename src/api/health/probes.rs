@@ -1,7 +1,9 @@
-//! What load balancers, DNS answers and process supervisors probe. 503 is an answer here, not a problem.
+//! Health probes for load balancers, DNS failover and process supervisors. A 503 carries a regular
+//! health body, not a problem document.
 //!
-//! A node that is about to stop can say so by another status than one that has failed: HAProxy lets requests under way finish at 404
-//! only (`http-check disable-on-404`), and cuts them off at any other.
+//! A draining node can return a different status than a failed node. HAProxy lets in-flight
+//! requests finish only on 404 (`http-check disable-on-404`), and aborts them on any other failure
+//! status.
 
 use axum::body::Body;
 use axum::http::{Response, StatusCode};
@@ -13,15 +15,15 @@ use crate::api::problem::Problem;
 use crate::api::{Api, answer, redact};
 use crate::context::views::HealthView;
 
-/// What a probe says that wants to be told apart.
+/// Query parameter that makes a draining node return 404 instead of 503.
 const LEAVING_BY_404: &str = "leaving=404";
 
-/// Health, and why it is not full.
+/// The health state and the reasons for any degradation.
 #[derive(Debug, Serialize, ToSchema)]
 pub(crate) struct Health {
-    /// `healthy`, `degraded`, `unhealthy` or `recovering`; of the process: `live`.
+    /// `healthy`, `degraded`, `unhealthy` or `recovering`. The liveness probe returns `live`.
     state: &'static str,
-    /// Why not, or why only in part.
+    /// Reasons why the node is not fully healthy.
     reasons: Vec<String>,
 }
 
@@ -32,7 +34,7 @@ pub(super) async fn live() -> Result<Response<Body>, Problem> {
     }))
 }
 
-/// Answers 200 while the node is as it should be.
+/// Returns the node's health, with status 200 if it satisfies `passes`.
 pub(super) async fn probe(
     api: &Api,
     http: &HttpRequest<'_>,

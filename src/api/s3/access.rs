@@ -1,5 +1,8 @@
-//! Who may do what over S3: asked once for each request, when its signature was checked and before anything of its body is read. As for all
-//! protocols roles and policies decide (`context/policies.rs`). The policy of a temporary key is asked here alone: other nodes hear of its parent.
+//! Authorization of S3 requests.
+//!
+//! Each request is authorized once, after its signature is verified and before its body is read.
+//! Roles and policies apply as for every protocol (`context/policies.rs`). Session policies of
+//! temporary credentials are evaluated only here, because other nodes see only the parent key.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -34,11 +37,12 @@ use crate::model::policy::{self, ConditionKey, Permission, Policy, RequestContex
 use crate::model::request::{Action, Query, Request};
 use crate::model::session::Consistency;
 
-/// What they are about is known when more of the request was read. They ask then, with [`Call::bucket_for`].
+/// Operations that can be authorized only after more of the request is parsed. Their handlers call
+/// [`Call::bucket_for`].
 const ASKED_LATER: [&str; 4] = ["CopyObject", "DeleteObjects", "PostObject", "PutObjectTagging"];
 
 impl Call {
-    /// That of the temporary key with which the request is signed.
+    /// Returns the session policy of the temporary credentials that signed the request.
     pub(super) fn session_policy(&self) -> Option<&Policy> {
         self.temporary.get()?.policy.as_ref()
     }
@@ -59,7 +63,8 @@ impl Call {
 
     fn denied(&self, caller: &Caller, what: &str) -> S3Error {
         self.trail.lock().has_denial = true;
-        // It may be for a page, or for a proxy on the way. Strangers who have a role passed that, and asking again would count them again.
+        // Report a cross-site or proxy rejection if that is the cause. Anonymous clients that have
+        // a role already passed those checks, and repeating them would count the request twice.
         if caller.principal == Principal::Stranger
             && caller.grant.namespaces.is_some()
             && let Err(refused) = access::stranger(&self.api, &self.head.headers)
@@ -77,10 +82,11 @@ impl Call {
         error(S3ErrorCode::AccessDenied, detail)
     }
 
-    /// Whether whoever asks may do something. Returns what policies have looked at: those that other nodes know are asked again.
+    /// Authorizes an action for the caller. Returns the policy context, which other nodes use to
+    /// re-evaluate the policies available to them.
     ///
     /// # Errors
-    /// 403, also where there is no such bucket.
+    /// 403 if access is denied, even if the bucket does not exist.
     pub(super) async fn allow(&self, attempt: &Attempt<'_>) -> Result<RequestContext, S3Error> {
         let Asked {
             caller, admission, ..
@@ -141,10 +147,11 @@ impl Call {
         }
     }
 
-    /// Refuses a version that whoever asks may not have. Somebody may have written it since policies were asked, which have looked at another one.
+    /// Authorizes access to the object version that was actually read. A concurrent write may have
+    /// replaced the version that the policies were first evaluated against.
     ///
     /// # Errors
-    /// 403.
+    /// 403 if access is denied.
     pub(super) fn check_found(
         &self,
         context: &RequestContext,
@@ -194,8 +201,9 @@ impl Call {
         }
     }
 
-    /// What somebody is told who may not do that. As with S3 he hears that there is nothing if he may know that: of a bucket where names are given
-    /// once in the whole cluster, and of an object that he could list.
+    /// Builds the error for a denied request. As in S3, a missing resource is reported as such only
+    /// if the caller may learn that: for a bucket if names are cluster-wide, and for an object if
+    /// the caller can list it.
     async fn refusal(&self, attempt: &Attempt<'_>, caller: &Caller, admission: &Admission) -> S3Error {
         let node = self.api.region.context();
         let is_there = node
@@ -219,7 +227,9 @@ impl Call {
         self.denied(caller, &attempt.permission().to_string())
     }
 
-    /// An object as it is now; none where it was deleted, and of what can be none. What is wrong with that hears only who may ask for it.
+    /// Reads an object for policy evaluation. Returns `None` if the object is missing or deleted,
+    /// or if the key or version ID is invalid. Validation errors are reported only after
+    /// authorization.
     async fn object_now(
         &self,
         attempt: &Attempt<'_>,
@@ -271,7 +281,7 @@ impl Call {
             .filter(|version| version.headers.contains(&origin)))
     }
 
-    /// Reads from this region with the store's own authority, before the caller is authorized.
+    /// Reads from this region with system privileges, before the caller is authorized.
     async fn read_for_policy(&self, query: ObjectQuery, admission: &Admission) -> Result<Answer, S3Error> {
         let request = Request {
             consistency: Some(Consistency::LocalQuorum),
@@ -282,7 +292,7 @@ impl Call {
         answer.map_err(of_region)
     }
 
-    /// Who asks, and what they may do. `asker` becomes who that is also where they are refused.
+    /// Identifies the caller and its permissions. Sets `asker` even if the request is rejected.
     pub(super) fn caller(&self, asker: &mut Principal) -> Result<Caller, S3Error> {
         let caller = self.identify(asker)?;
         self.claim_connection(caller.principal, caller.usage.as_ref())?;
@@ -314,7 +324,8 @@ impl Call {
         })
     }
 
-    /// Whoever has signed nothing. Where strangers have no role, and for pages of others, there is what buckets let everybody do.
+    /// Admits an unsigned request. If anonymous clients have no role, or the request is cross-site
+    /// or proxied, the caller gets only the access that buckets grant publicly.
     fn stranger(&self) -> Result<Caller, S3Error> {
         match access::stranger(&self.api, &self.head.headers) {
             Ok(caller) => return Ok(caller),
@@ -339,14 +350,14 @@ impl Call {
         })
     }
 
-    /// Lets a request through, or does not.
+    /// Authorizes and admits a request.
     async fn decide(&self, question: &Question, asker: &mut Principal) -> Result<Asked, S3Error> {
         let caller = self.caller(asker)?;
         let operation = question.operation.as_str();
         let bucket = match &question.bucket {
             Some(name) => {
                 let own = caller.grant.namespace(name).map_err(|wrong| of_name(&wrong))?;
-                // Whoever makes one makes it his own.
+                // A new bucket always belongs to the caller's tenant.
                 Some(match operation {
                     "CreateBucket" => own,
                     _ => self.meant(own, name),
@@ -366,7 +377,8 @@ impl Call {
             Some(_) if ASKED_LATER.contains(&operation) => RequestContext::default(),
             Some(bucket) => {
                 let version = guard::parameter(&self.head, "versionId");
-                // All that knows no versions is about the current one, whatever the address says.
+                // Operations without version support act on the current version and ignore
+                // `versionId`.
                 let knows_versions = permission(operation, true) != permission(operation, false);
                 let version = version.filter(|_| knows_versions);
                 let sets_tags = matches!(operation, "PutObject" | "CreateMultipartUpload");
@@ -385,7 +397,7 @@ impl Call {
                 };
                 self.look_at_policies(&attempt, &caller, &admission).await?
             }
-            // Lists show the buckets that whoever asks may read, of which some have none.
+            // ListBuckets shows only readable buckets. Deny callers that cannot read any.
             None if caller.grant.namespaces.as_ref().is_some_and(BTreeSet::is_empty) => {
                 return Err(self.denied(&caller, "listing buckets"));
             }
@@ -399,7 +411,7 @@ impl Call {
         })
     }
 
-    /// What the audit log is told of any request.
+    /// Returns the audit log fields common to all S3 requests.
     pub(super) fn audited_call(&self, action: String) -> AuditedCall {
         AuditedCall {
             action,
@@ -409,7 +421,7 @@ impl Call {
         }
     }
 
-    /// What the audit log is told of the query: not what proves who has signed it.
+    /// Returns the query parameters for the audit log, without the `x-amz-*` signature parameters.
     fn parameters(&self) -> Vec<(String, String)> {
         let query = self.head.uri.query().unwrap_or_default();
         let pairs = query.split('&').filter_map(|pair| pair.split_once('='));
@@ -420,14 +432,14 @@ impl Call {
     }
 }
 
-/// What policies and lists look at of an object.
+/// Returns an object's tags and ACL as condition values for authorization.
 fn said_of(object: &ObjectView) -> impl Iterator<Item = (ConditionKey, String)> {
     let tags = object.tags.iter().cloned();
     let tags = tags.map(|(name, value)| (ConditionKey::ExistingObjectTag(name), value));
     tags.chain(object.acl.clone().map(|acl| (ConditionKey::ObjectAcl, acl)))
 }
 
-/// What somebody wants to do.
+/// The operation, bucket and key of a request to authorize.
 #[derive(Clone)]
 pub(super) struct Question {
     pub(super) operation: String,
@@ -435,14 +447,14 @@ pub(super) struct Question {
     pub(super) key: Option<String>,
 }
 
-/// Asks for the library.
+/// The authorization hook for s3s.
 pub(super) struct Access(pub(super) Arc<Call>);
 
 #[async_trait]
 impl S3Access for Access {
     async fn check(&self, cx: &mut S3AccessContext<'_>) -> S3Result<()> {
         if self.0.document.get().is_some() {
-            // It was asked before, and has only got another document.
+            // Second pass with a rewritten document. The request is already authorized.
             return Ok(());
         }
         let path = cx.s3_path();
@@ -472,7 +484,7 @@ impl S3Access for Access {
         let asked = decided?;
         guard::check_subresource(&question.operation, &call.head)?;
         let mut rewritten = None;
-        // The bytes of objects are read as they are stored, all else is a document.
+        // Object data is streamed to storage. Every other body is a document.
         if !matches!(
             question.operation.as_str(),
             "PutObject" | "UploadPart" | "PostObject"
@@ -480,20 +492,21 @@ impl S3Access for Access {
             rewritten = check_document(call, &asked.admission, &question.operation).await?;
         }
         call.body.count_for(asked.admission.clone());
-        // It is asked once.
+        // Authorization runs once per request, so the cell is empty.
         let _ = call.asked.set(asked);
         match rewritten {
             None => Ok(()),
             Some(document) => {
                 let _ = call.document.set(document);
-                // Nobody hears that: the request begins anew.
+                // The client never sees this error. The request is dispatched again.
                 Err(error(S3ErrorCode::MalformedXML, "the document was rewritten"))
             }
         }
     }
 }
 
-/// Reads the body of what is no object, and whether it is what the client has sent. Returns what the library must get in its place.
+/// Reads a document body and verifies its integrity. Returns a replacement body if s3s cannot parse
+/// the original.
 async fn check_document(
     call: &Call,
     admission: &Admission,
@@ -503,7 +516,7 @@ async fn check_document(
     let (decoded, trailers) = decode_chunks(&call.head.headers, &body)?.unzip();
     let body = decoded.clone().unwrap_or(body);
     verify_document(call, operation, &body, trailers.as_ref())?;
-    // `>`: exactly so many are taken.
+    // The limit is inclusive.
     let tags = body.iter().filter(|byte| **byte == b'<').count();
     if tags > limits::S3_DOCUMENT_TAGS_MAX {
         let detail = "the XML document has too many elements";
@@ -511,7 +524,8 @@ async fn check_document(
     }
     let document = std::str::from_utf8(&body).ok();
     let readable = document.and_then(rewriting::readable).unwrap_or_default();
-    // `>`: exactly as much is taken. Text can get five times as long, and only what has come was counted.
+    // Escaping can grow text fivefold, and only the received bytes have been counted so far. The
+    // limit is inclusive.
     if readable.len() > limits::S3_DOCUMENT_BYTES_MAX {
         let detail =
             "the XML document is too large after expanding CDATA sections: split it into several requests";

@@ -1,4 +1,5 @@
-//! Access control lists over S3, whether a bucket has any, and what keeps it from being public. What they mean is in `model/policy/acl.rs`.
+//! S3 operations for ACLs, object ownership and public access blocks. ACL semantics are in
+//! `model/policy/acl.rs`.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -23,7 +24,7 @@ use crate::model::request::Operation;
 const EVERYBODY: &str = "http://acs.amazonaws.com/groups/global/AllUsers";
 const KEY_HOLDERS: &str = "http://acs.amazonaws.com/groups/global/AuthenticatedUsers";
 
-/// The answer to who would make a bucket public that must not be.
+/// Returns the error for a request that violates the bucket's public access block.
 pub(super) fn blocked(what: &str) -> S3Error {
     let detail = format!("the bucket's public access block does not allow public {what}");
     error(S3ErrorCode::AccessDenied, detail)
@@ -35,7 +36,7 @@ fn not_with_ownership() -> S3Error {
     error(S3ErrorCode::InvalidBucketAclWithObjectOwnership, detail)
 }
 
-/// A list that is stored. It lets nobody in where the bucket has none.
+/// Parses a stored ACL. Returns a private ACL if the bucket has ACLs disabled.
 fn stored(settings: &Bucket, text: Option<&String>) -> Acl {
     Acl::read(text.filter(|_| settings.takes_acls()).map(String::as_str))
 }
@@ -44,7 +45,7 @@ pub(super) fn of_bucket(bucket: &OpenBucket) -> Acl {
     stored(&bucket.settings, bucket.settings.documents.get(bucket::ACL))
 }
 
-/// Whom a client means.
+/// Resolves a grantee specified by a client.
 fn grantee(settings: &Bucket, kind: &str, name: &str) -> Result<Grantee, S3Error> {
     let found = match (kind, name) {
         ("uri", EVERYBODY) => Some(Grantee::Everybody),
@@ -67,7 +68,7 @@ fn grantee(settings: &Bucket, kind: &str, name: &str) -> Result<Grantee, S3Error
 }
 
 fn list(owner: Option<AccessKeyId>, mut grants: Vec<(AclRight, Grantee)>) -> Result<Acl, S3Error> {
-    // `>`: exactly so many are taken.
+    // The limit is inclusive.
     if grants.len() > limits::S3_GRANTS_MAX {
         let detail = "an ACL can have at most 100 grants";
         return Err(error(S3ErrorCode::MalformedACLError, detail));
@@ -76,7 +77,7 @@ fn list(owner: Option<AccessKeyId>, mut grants: Vec<(AclRight, Grantee)>) -> Res
     Ok(Acl { owner, grants })
 }
 
-/// One that S3 has a name for.
+/// Builds a canned ACL from its name.
 fn canned(owner: Option<AccessKeyId>, name: &str) -> Result<Acl, S3Error> {
     let whose = owner.map_or(Grantee::BucketOwner, Grantee::Key);
     let everybody = |right| (right, Grantee::Everybody);
@@ -85,7 +86,7 @@ fn canned(owner: Option<AccessKeyId>, name: &str) -> Result<Acl, S3Error> {
         "public-read" => vec![everybody(AclRight::Read)],
         "public-read-write" => vec![everybody(AclRight::Read), everybody(AclRight::Write)],
         "authenticated-read" => vec![(AclRight::Read, Grantee::KeyHolders)],
-        // It is theirs.
+        // The bucket owner already owns the resource.
         "bucket-owner-read" | "bucket-owner-full-control" if owner.is_none() => vec![],
         "bucket-owner-read" => vec![(AclRight::Read, Grantee::BucketOwner)],
         "bucket-owner-full-control" => vec![(AclRight::FullControl, Grantee::BucketOwner)],
@@ -102,7 +103,7 @@ fn text<'a>(headers: &'a HeaderMap, name: &str) -> &'a str {
     header_text(headers, name).unwrap_or_default()
 }
 
-/// What the headers of a request say; none where they say nothing.
+/// Parses the ACL in the request headers, or returns `None` if there are no ACL headers.
 fn in_headers(
     settings: &Bucket,
     owner: Option<AccessKeyId>,
@@ -154,7 +155,8 @@ fn in_document(
     list(owner, grants)
 }
 
-/// Refuses a list that the bucket does not take. One that lets nobody in changes nothing, and many clients always send it.
+/// Rejects an ACL that the bucket does not allow. A private ACL is always accepted, because it has
+/// no effect and many clients send it by default.
 fn check(settings: &Bucket, acl: &Acl) -> Result<(), S3Error> {
     if !settings.takes_acls() && *acl != Acl::default() {
         let detail = "the bucket does not allow ACLs: use a bucket policy, or have an admin set object \
@@ -204,7 +206,7 @@ fn check_as_canned(
     Ok(())
 }
 
-/// The list that something is to have which is there.
+/// Parses and authorizes the ACL requested for an existing bucket or object.
 fn wanted(
     call: &Call,
     (bucket, key): (&OpenBucket, Option<&Key>),
@@ -230,7 +232,8 @@ fn wanted(
     Ok(acl)
 }
 
-/// What a new object keeps of its list, among its headers; none where that lets nobody in.
+/// Parses and authorizes the ACL of a new object. Returns the header to store with the object, or
+/// `None` for the default private ACL.
 pub(super) fn kept(
     call: &Call,
     bucket: &OpenBucket,
@@ -238,7 +241,8 @@ pub(super) fn kept(
     headers: &HeaderMap,
 ) -> Result<Option<(String, String)>, S3Error> {
     let (caller, settings) = (&call.asked().caller, &*bucket.settings);
-    // Whom only the bucket lets write has what he writes, unless he leaves it to the bucket's owner.
+    // A caller whose write access comes only from the bucket's policy or ACL owns the object,
+    // unless it transfers ownership to the bucket owner.
     let resource = Resource::Namespace(&bucket.name);
     let is_guest = !caller.grant.allows(Role::Writer, resource);
     let ownership = settings.documents.get(bucket::OWNERSHIP).map(String::as_str);
@@ -253,7 +257,7 @@ pub(super) fn kept(
     let is_other =
         |grantee: Grantee| grantee != Grantee::BucketOwner && Some(grantee) != owner.map(Grantee::Key);
     if acl.grants.iter().any(|(_, grantee)| is_other(*grantee)) {
-        // A policy may let somebody write, and not share.
+        // A policy can allow writing an object without allowing it to be shared.
         let target = (&bucket.name, Some(key));
         call.require(Permission::PutObjectAcl, target, &bucket.context)?;
         for permission in [Permission::PutObject, Permission::PutObjectAcl] {
@@ -263,7 +267,7 @@ pub(super) fn kept(
     Ok((acl != Acl::default()).then(|| (ACL.to_owned(), acl.text())))
 }
 
-/// Adds to a new bucket what its creator says of lists, if he may say that.
+/// Authorizes the requested ownership setting and ACL, and applies them to a new bucket.
 pub(super) fn begin(
     call: &Call,
     (name, settings): (&Namespace, &mut Bucket),
@@ -294,7 +298,7 @@ pub(super) fn begin(
     Ok(())
 }
 
-/// As answers have a list.
+/// Converts an ACL to its response representation.
 fn shown(settings: &Bucket, acl: &Acl) -> (dto::Owner, Vec<dto::Grant>) {
     let grants = acl.grants.iter().map(|(right, grantee)| {
         let (kind, id, uri) = match grantee {
@@ -360,7 +364,7 @@ pub(super) async fn set_of_object(
 ) -> S3Result<S3Response<dto::PutObjectAclOutput>> {
     let bucket = call.bucket().await?;
     let (key, view) = tagged(call, &bucket, &input.key, input.version_id.as_deref()).await?;
-    // Whose it is stays.
+    // Changing the ACL does not change the owner.
     let owner = stored(&bucket.settings, view.acl.as_ref()).owner;
     let acl = wanted(call, (&bucket, Some(&key)), owner, input.access_control_policy)?;
     if bucket.settings.takes_acls() {
@@ -374,7 +378,7 @@ pub(super) async fn set_of_object(
     Ok(S3Response::new(dto::PutObjectAclOutput::default()))
 }
 
-/// What is stored of an ownership.
+/// Validates an object ownership setting and returns its stored form.
 fn known(wanted: &ObjectOwnership) -> Result<String, S3Error> {
     let known = [
         ObjectOwnership::BUCKET_OWNER_ENFORCED,

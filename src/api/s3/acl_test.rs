@@ -1,13 +1,13 @@
-//! Access control lists over S3: who gets in by one, and what speaks against them.
+//! Tests of the access that S3 ACLs grant and of the settings that override them.
 
 use crate::api::s3::buckets_test::guarded_buckets;
 use crate::api::s3::client_test::{UNSIGNED, form, refused, send, send_signed, texts};
 use crate::api::test_client::Headers;
 
-/// Everybody may read.
+/// Canned ACL that grants public read access.
 const PUBLIC: Headers<'_> = &[("x-amz-acl", "public-read")];
 const PRIVATE: Headers<'_> = &[("x-amz-acl", "private")];
-/// Has a bucket take lists.
+/// Ownership controls that enable ACLs on a bucket.
 const TAKES_ACLS: &str =
     "<OwnershipControls><Rule><ObjectOwnership>ObjectWriter</ObjectOwnership></Rule></OwnershipControls>";
 
@@ -89,7 +89,7 @@ async fn who_may_write_by_a_list_alone_has_what_he_writes() {
         [reader.0; 2],
         "expected the owner and a single grantee"
     );
-    // Nor does he get anything else by that.
+    // The write grant implies no other bucket permission.
     refused(
         &ask(reader, "PUT /photos?acl=", PUBLIC, "").await,
         403,
@@ -97,7 +97,8 @@ async fn who_may_write_by_a_list_alone_has_what_he_writes() {
     );
 }
 
-/// A bucket lets somebody write in two ways. By its list he has what he writes, and by its policy may do what that says.
+/// A client that writes through the bucket ACL owns the object. A client that writes through the
+/// bucket policy has only the actions that the policy allows.
 #[tokio::test(start_paused = true)]
 async fn who_may_write_may_not_share_or_tag_by_that() {
     let (guarded, admin) = guarded_buckets(&["photos"]).await;

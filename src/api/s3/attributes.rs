@@ -1,4 +1,4 @@
-//! What is said of an object to who does not read it: size, checksums and parts.
+//! `GetObjectAttributes`: returns an object's size, checksums and parts without its data.
 
 use axum::http::HeaderMap;
 use s3s::dto::{
@@ -19,7 +19,8 @@ pub(super) async fn get(
     input: GetObjectAttributesInput,
 ) -> S3Result<S3Response<GetObjectAttributesOutput>> {
     let (bucket, key) = (call.bucket().await?, key(&input.key)?);
-    // As with S3 that takes both permissions: a checksum tells what is in a short object.
+    // As in S3, this also requires `GetObject`, because a checksum reveals the content of a short
+    // object.
     let reading = Attempt {
         version: input.version_id.as_deref(),
         ..Attempt::new("GetObject", &bucket.name, Some(&input.key))
@@ -54,7 +55,7 @@ pub(super) async fn get(
     }))
 }
 
-/// So many parts behind a number.
+/// Returns up to `most` parts with numbers greater than `after`.
 fn some_parts(version: &ObjectVersion, after: Option<i32>, most: Option<i32>) -> GetObjectAttributesParts {
     let after = after.unwrap_or(0).max(0);
     let most = most

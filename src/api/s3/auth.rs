@@ -1,5 +1,8 @@
-//! Who has signed a request: the library checks signatures, and is given the secrets of our keys for that. The id of a key is its access key
-//! id, and its secret the secret access key. Whoever signs with a temporary key counts as the holder of its parent.
+//! Authentication of S3 requests.
+//!
+//! s3s verifies signatures with the secrets that this module supplies. An Atoll key's ID and secret
+//! serve as the S3 access key ID and secret access key. A request signed with temporary credentials
+//! is attributed to their parent key.
 
 use std::borrow::Cow;
 use std::sync::Arc;
@@ -19,18 +22,21 @@ use crate::context::access::Holder;
 use crate::model::access::AccessKeyId;
 use crate::ports::clock::Clock as _;
 
-/// Whoever says to have signed a request.
+/// The claimed signer of a request.
 #[derive(Default)]
 pub(super) struct Signer {
-    /// Their key; none of those who have shown none, or [`STRANGER_ID`]. The check of access takes it, which comes only when the signature is right.
+    /// The claimed access key. `None` for unsigned requests and for [`STRANGER_ID`]. Consumed by
+    /// the access check, which runs only if the signature is valid.
     pub(super) holder: Option<(AccessKeyId, Holder)>,
-    /// Which of its secrets is tried: the newest is the first. A key that was rotated has two for a while.
+    /// Index of the secret being tried, newest first. A rotated key has two secrets during its
+    /// grace period.
     attempt: usize,
     has_next: bool,
 }
 
 impl Signer {
-    /// Goes on to the next secret where the last one did not fit; whether there is one.
+    /// Advances to the next secret. Returns `true` if the last secret did not match and another one
+    /// remains.
     pub(super) fn try_next(&mut self) -> bool {
         let is_misfit = self.holder.take().is_some();
         self.attempt += 1;
@@ -38,7 +44,7 @@ impl Signer {
     }
 }
 
-/// Gives the library the secrets of one request.
+/// Supplies s3s with the secrets for one request.
 pub(super) struct Signatures(pub(super) Arc<Call>);
 
 #[async_trait]
@@ -55,7 +61,7 @@ impl S3Auth for Signatures {
         let context = self.0.api.region.context();
         let unknown = |detail: &str| errors::error(S3ErrorCode::InvalidAccessKeyId, detail);
         if context.access.rules.auth_key.is_none() {
-            // It knows no keys, and gives nothing for them.
+            // Without `auth.key` the node cannot verify access keys, so they grant no access.
             return match access_key == STRANGER_ID {
                 true => Ok(SecretKey::from(STRANGER_SECRET)),
                 false => Err(unknown(
@@ -78,7 +84,7 @@ impl S3Auth for Signatures {
         };
         let (holder, mut secrets) = find(context, id, look).await?.ok_or_else(not_here)?;
         let mut signer = self.0.signer.lock();
-        // One may have ended since the last attempt; there is at least one.
+        // A secret may have expired since the last attempt, but at least one remains.
         let attempt = signer.attempt.min(secrets.len() - 1);
         signer.has_next = attempt + 1 < secrets.len();
         signer.holder = Some((id, holder));
@@ -86,7 +92,7 @@ impl S3Auth for Signatures {
     }
 }
 
-/// What `look` finds of a key, be it one that is on its way here.
+/// Finds an access key with `look`, waiting briefly in case the key is still being replicated.
 async fn find<T>(
     context: &NodeContext,
     id: AccessKeyId,
@@ -105,7 +111,8 @@ async fn find<T>(
     })
 }
 
-/// The token of a temporary key. It does not matter whether it is signed: the secret follows from it. Some clients send an empty one for none.
+/// Returns the session token. The token need not be signed, because the secret is derived from it.
+/// Some clients send an empty token, which is treated as absent.
 fn token(call: &Call) -> Option<Cow<'_, str>> {
     let in_form = call.form.get().and_then(|form| form.get(guard::TOKEN_HEADER));
     let token = in_form.or_else(|| header_text(&call.head.headers, guard::TOKEN_HEADER));
@@ -115,7 +122,8 @@ fn token(call: &Call) -> Option<Cow<'_, str>> {
     token.filter(|token| !token.is_empty())
 }
 
-/// The secret of a temporary key, for as long as that is good with which it was made.
+/// Returns the secret of temporary credentials, provided that the parent secret that issued them is
+/// still valid.
 async fn temporary_secret(call: &Call, id: &str, token: &str) -> S3Result<SecretKey> {
     let context = call.api.region.context();
     let auth_key = context.access.rules.auth_key.as_deref();
@@ -139,7 +147,7 @@ async fn temporary_secret(call: &Call, id: &str, token: &str) -> S3Result<Secret
         })?;
         call.signer.lock().holder = Some((parent.id, holder));
     }
-    // A request that the library gets twice has the same token.
+    // If s3s processes the request twice, the token is the same both times.
     let _ = call.temporary.set(key);
     Ok(SecretKey::from(secret))
 }

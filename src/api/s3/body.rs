@@ -1,5 +1,7 @@
-//! The body of a request over S3. Several parts look after it: the check of access reads it where it is a document, the library where it is an
-//! object, and at the end somebody has to see whether anything of it is left. Whoever reads takes it out meanwhile.
+//! The body of an S3 request, shared between the stages that read it.
+//!
+//! The access check reads documents, s3s reads object data, and the dispatcher drains the
+//! remainder. A reader takes the source out of the shared state while it reads.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -17,15 +19,15 @@ use crate::api::s3::{errors, forms};
 use crate::context::admissions::Admission;
 use crate::model::limits;
 
-/// What the library gets at a time of what is here. Of a form it searches all that comes before the file again with each piece, and takes no piece
-/// that is larger than that may be.
+/// Maximum size of a buffered piece passed to s3s. For forms, s3s rescans all fields before the
+/// file on every piece, and rejects pieces larger than the size limit for those fields.
 const PIECE_BYTES: usize = limits::S3_FORM_FIELDS_BYTES_MAX / 8;
 
-/// What is to become of the framing of a body; none where it has none.
+/// Returns how to handle the body's `aws-chunked` framing, or `None` if the body is not framed.
 fn framing_of(headers: &HeaderMap) -> Option<Framing> {
     let hash = headers.get("x-amz-content-sha256").map(HeaderValue::as_bytes);
     let is_framed = hash.is_some_and(|hash| hash.starts_with(b"STREAMING-"));
-    // The library looks at it only where it checks a signature in the headers.
+    // s3s decodes the framing only for requests that are signed in the headers.
     if !headers.contains_key(header::AUTHORIZATION) {
         let is_framed = is_framed || headers.contains_key("x-amz-decoded-content-length");
         return is_framed.then_some(Framing::Removed);
@@ -57,32 +59,32 @@ pub(super) fn decode_chunks(
     Ok(Some((content.into(), reframer.finish()?.unwrap_or_default())))
 }
 
-/// Where the bytes of a body come from.
+/// The source of a body's bytes.
 enum Source {
     Client(RequestBody),
-    /// They are here already.
+    /// The body is already in memory.
     Read(Bytes),
 }
 
 #[derive(Default)]
 struct Shared {
-    /// None while somebody reads it, and when that was given up.
+    /// `None` while a read is in progress, and after a read was canceled.
     source: Option<Source>,
     /// Pieces that were read and put back. They precede `source`.
     put_back: VecDeque<Bytes>,
     /// Counts the file of a form until the request ends.
     form_admission: Option<Admission>,
-    /// Nobody has read any of it.
+    /// Whether no read has started yet.
     is_untouched: bool,
-    /// For whom counts what the library keeps of it, and how much was counted.
+    /// The admission charged for bytes that s3s buffers, and the number of bytes charged so far.
     kept: Option<(Admission, usize)>,
-    /// Why it cannot be read. The library does not pass that on.
+    /// The read error, saved here because s3s does not propagate it.
     failed: Option<S3Error>,
-    /// What came behind it, where the library has not looked.
+    /// Trailers of a body whose framing was removed here rather than by s3s.
     trailers: Option<HeaderMap>,
 }
 
-/// See the module.
+/// A shared handle to the body of an S3 request.
 #[derive(Clone)]
 pub(super) struct SharedBody(Arc<Mutex<Shared>>);
 
@@ -95,12 +97,12 @@ impl SharedBody {
         })))
     }
 
-    /// From now on what the library has to keep of it counts for a request.
+    /// Charges bytes that s3s buffers from now on to `admission`.
     pub(super) fn count_for(&self, admission: Admission) {
         self.0.lock().kept = Some((admission, 0));
     }
 
-    /// The library keeps so much at a time.
+    /// Raises the charge for buffered data to `bytes` if that is a new peak.
     fn count_kept(&self, bytes: usize) -> Result<(), S3Error> {
         if let Some((admission, counted)) = &mut self.0.lock().kept
             && bytes > *counted
@@ -113,17 +115,18 @@ impl SharedBody {
         Ok(())
     }
 
-    /// Whether it can be read from the beginning.
+    /// Returns whether the body can still be read from the start.
     pub(super) fn is_untouched(&self) -> bool {
         self.0.lock().is_untouched
     }
 
-    /// Why reading it has failed, if that was not for what is in it.
+    /// Takes the error that interrupted reading, if any. Content errors found by s3s are not
+    /// included.
     pub(super) fn take_failure(&self) -> Option<S3Error> {
         self.0.lock().failed.take()
     }
 
-    /// What came behind it, where the library has not looked.
+    /// Takes the trailers of a body whose framing was removed here rather than by s3s.
     pub(super) fn take_trailers(&self) -> Option<HeaderMap> {
         self.0.lock().trailers.take()
     }
@@ -134,10 +137,10 @@ impl SharedBody {
         shared.source.take()
     }
 
-    /// Reads all of a short document or a form, and keeps it for the library.
+    /// Reads a short document or form into memory, and retains it for s3s.
     ///
     /// # Errors
-    /// Where it is too long, too slow, or ends early.
+    /// Fails if the body is too large, too slow or truncated.
     pub(super) async fn read(&self, admission: &Admission, bytes_max: usize) -> Result<Bytes, S3Error> {
         let bytes = match self.take() {
             Some(Source::Client(mut body)) => {
@@ -179,7 +182,7 @@ impl SharedBody {
         admission.count_body(bytes).map_err(errors::of_region)
     }
 
-    /// The next piece of it; none at the end.
+    /// Returns the next piece, or `None` at the end of the body.
     pub(super) async fn next(&self) -> Result<Option<Bytes>, S3Error> {
         if let Some(piece) = self.0.lock().put_back.pop_front() {
             return Ok(Some(piece));
@@ -205,12 +208,12 @@ impl SharedBody {
         piece
     }
 
-    /// What the library reads: nothing of it before that.
+    /// Returns a lazy body stream for s3s.
     ///
     /// `form` is the request if its body is a form whose fields have been put back.
     pub(super) fn stream(&self, headers: &HeaderMap, form: Option<Arc<Call>>) -> s3s::Body {
         let is_empty = matches!(&self.0.lock().source, Some(Source::Client(body)) if !body.is_unread());
-        // The library wants to know how long a body is, and most requests have none.
+        // s3s needs a known body length, and most requests have no body.
         if is_empty && form.is_none() {
             return s3s::Body::empty();
         }
@@ -234,8 +237,8 @@ impl SharedBody {
         s3s::Body::http_body_unsync(axum::body::Body::from_stream(pieces))
     }
 
-    /// Reads and throws away what is left, within limits. Returns whether there is still more: then the answer must be the last on its
-    /// connection.
+    /// Drains the rest of the body, up to a limit. Returns `true` if data remains, in which case
+    /// the response must close the connection.
     pub(super) async fn discard(&self, headers: &HeaderMap) -> bool {
         match self.take() {
             Some(Source::Client(mut body)) => {
@@ -245,16 +248,16 @@ impl SharedBody {
                 body.is_unread()
             }
             Some(Source::Read(_)) => false,
-            // Whoever has read it was stopped in the middle.
+            // A read was canceled partway through.
             None => true,
         }
     }
 }
 
-/// A body that the library reads.
+/// State of the body stream that s3s reads.
 struct Reading {
     body: SharedBody,
-    /// Of one that is sent in chunks.
+    /// Set if the body uses `aws-chunked` framing.
     reframer: Option<Reframer>,
     /// Whether the chunks are signed, in which case s3s buffers each until it is complete.
     is_signed: bool,

@@ -1,5 +1,8 @@
-//! Buckets: which there are, and whether they keep versions. Each is a namespace whose home region decides about conditional writes: that which
-//! its creator has named, if the cluster has it, or the one that was asked.
+//! Bucket operations: create, delete, list, location and versioning.
+//!
+//! Each bucket is a namespace whose home region decides conditional writes. The home region is the
+//! location constraint if the cluster has such a region, and otherwise the region that received the
+//! create request.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -26,14 +29,15 @@ use crate::model::policy::{self, Permission, RequestContext};
 use crate::model::request::{Action, Request};
 use crate::ports::clock::Clock as _;
 
-/// What a bucket keeps the region under that its creator has named. Clients compare it with their own.
+/// Name of the bucket document that stores the location constraint. Clients compare the location
+/// with their configured region.
 const LOCATION: &str = "location";
-/// The region of those who have named none, as S3 has it.
+/// Location of buckets created without a constraint, as in S3.
 const LOCATION_DEFAULT: &str = "us-east-1";
 /// Far longer than the name of any region, and short enough for a header.
 const LOCATION_BYTES_MAX: usize = 255;
 
-/// Whose buckets somebody makes.
+/// Returns the owner ID for buckets created by `principal`.
 pub(super) fn owner_of(principal: Principal) -> String {
     match principal {
         Principal::Key(id) => id.to_string(),
@@ -42,7 +46,8 @@ pub(super) fn owner_of(principal: Principal) -> String {
     }
 }
 
-/// As documents show whose something is. Some clients insist on a name; those of keys can be given twice.
+/// Builds the `Owner` element of a response. Some clients require a display name, and the ID is
+/// used because key names are not unique.
 pub(super) fn owner(id: &str) -> Owner {
     Owner {
         display_name: Some(id.to_owned()),
@@ -75,7 +80,7 @@ impl Call {
         configured.map(|_| ())
     }
 
-    /// Changes what is said of a bucket; none takes a document away.
+    /// Updates a bucket's configuration documents. `None` deletes a document.
     pub(super) async fn set_documents(
         &self,
         bucket: &OpenBucket,
@@ -148,7 +153,7 @@ pub(super) async fn create(
         documents: initial_documents(call, &name, location.as_deref())?,
     };
     acl::begin(call, (&name, &mut bucket), input.object_ownership.as_ref())?;
-    // Of a namespace that has a home it stays.
+    // Keep the namespace's home region if it already has one.
     let home = region.namespace(&name).home_region.is_none().then_some(home);
     let made = call
         .change_bucket(&name, home, BucketChange::Create(bucket.clone()))
@@ -170,7 +175,8 @@ pub(super) async fn create(
                 let detail = "the bucket already exists with a different ACL: use PutBucketAcl to change it";
                 return Err(error(S3ErrorCode::BucketAlreadyExists, detail));
             }
-            // So it is in the first region of S3, and tools rely on it.
+            // In us-east-1, S3 lets the owner re-create a bucket without an error. Tools rely on
+            // this.
             if location.is_some() || there.documents.contains_key(LOCATION) {
                 let detail = "the bucket that you tried to create already exists, and you own it";
                 return Err(error(S3ErrorCode::BucketAlreadyOwnedByYou, detail));
@@ -209,7 +215,8 @@ pub(super) async fn location(call: &Call) -> S3Result<S3Response<GetBucketLocati
     }))
 }
 
-/// Those that whoever asks may list, by the names that he has for them. As with S3 the policies of buckets say nothing of that.
+/// Lists the buckets that the caller may list, named relative to its tenant. As in S3, bucket
+/// policies do not affect the result.
 pub(super) async fn list(call: &Call, input: ListBucketsInput) -> S3Result<S3Response<ListBucketsOutput>> {
     let Asked {
         caller,
@@ -225,7 +232,7 @@ pub(super) async fn list(call: &Call, input: ListBucketsInput) -> S3Result<S3Res
     let buckets = call.api.region.buckets();
     let show = |asker: &policy::Asker<'_>, (namespace, bucket): &(Namespace, Arc<Bucket>)| {
         let name = caller.grant.name_of(namespace)?;
-        // Whoever has the cluster sees those of tenants, which no path of S3 can name.
+        // Cluster-wide keys also see tenant buckets, but S3 paths cannot address them.
         let is_wanted = !name.contains('/') && name.starts_with(&prefix) && *name > *after;
         let asked = policy::Asked::of(Permission::ListAllMyBuckets, namespace, None);
         let is_within = || {
@@ -243,7 +250,7 @@ pub(super) async fn list(call: &Call, input: ListBucketsInput) -> S3Result<S3Res
         buckets.iter().filter_map(|bucket| show(asker, bucket)).collect()
     });
     let mut buckets: Vec<ListedBucket> = buckets.map_err(of_region)?;
-    // `>`: exactly so many fit.
+    // A page that is exactly full is not truncated.
     let is_cut = buckets.len() > most;
     buckets.truncate(most);
     let last = buckets.last().and_then(|bucket| bucket.name.clone());

@@ -1,4 +1,4 @@
-//! Buckets over S3, and who may do what with them.
+//! Tests of S3 bucket operations and their authorization.
 
 use std::sync::Arc;
 
@@ -13,7 +13,7 @@ use crate::api::test_client::Answer;
 use crate::model::limits;
 use crate::node::kit::ports_on;
 
-/// The list of what is to be deleted.
+/// `DeleteObjects` request body for the key `k`.
 const DELETE_K: &str = "<Delete><Object><Key>k</Key></Object></Delete>";
 
 #[tokio::test(start_paused = true)]
@@ -48,7 +48,7 @@ async fn a_bucket_goes_when_it_is_empty() {
     refused(&many, 404, "NoSuchBucket");
 }
 
-/// Everybody may read the objects of `photos` whose keys begin so.
+/// Returns a policy that allows public reads of the objects in `photos` under `prefix`.
 fn public(prefix: &str) -> String {
     format!(
         r#"{{"Version": "2012-10-17", "Statement": {{"Effect": "Allow", "Principal": "*", "Action": "s3:GetObject",
@@ -163,7 +163,7 @@ async fn a_page_may_read_what_the_rules_of_the_bucket_let_it() {
     refused(&before, 403, "AccessForbidden");
     let set = client.send("PUT /photos?cors", &[], rules).await;
     assert!(set.status.is_success(), "{set:?}");
-    // Pages of others may do what everybody may, and not what the reader may whose browser asks.
+    // Cross-origin pages get only public access, not the privileges of the browser's user.
     let got = client.send("GET /photos/k", &ask[..1], "").await;
     refused(&got, 403, "AccessDenied");
     let set = client.send("PUT /photos?policy", &[], public("")).await;
@@ -179,7 +179,7 @@ async fn a_page_may_read_what_the_rules_of_the_bucket_let_it() {
     for response in [got, client.call("GET /photos/k").await] {
         assert!(response.header("vary").starts_with("Origin"), "{response:?}");
     }
-    // The method counts that is named, if there is one.
+    // `Access-Control-Request-Method` takes precedence over the actual method.
     for (asked, expected) in [(&ask[..1], ""), (&ask[..2], "https://a.example")] {
         let other = client.send("DELETE /photos/k", asked, "").await;
         assert_eq!(allowed(&other), expected);
@@ -195,7 +195,7 @@ async fn a_key_signs_and_its_role_counts() {
     let ask =
         async |key: (&str, &str), target: &str| send_signed(node, key, target, &[], (UNSIGNED, "")).await;
 
-    // It may know that there is none.
+    // A reader may learn that the bucket does not exist.
     refused(&ask((id, secret), "GET /photos/k").await, 404, "NoSuchBucket");
     refused(&ask((id, secret), "PUT /photos/k").await, 403, "AccessDenied");
     refused(&send(node, "GET /photos/k", &[], "").await, 403, "AccessDenied");
@@ -279,7 +279,7 @@ async fn a_policy_lets_everybody_read_what_it_names() {
         refused(&send(node, target, &[], "").await, 403, "AccessDenied");
     }
     assert_eq!(send(node, "HEAD /photos/b", &[], "").await.status, 403);
-    // The policy knows no way up, and the store none, either: this is a name as any other.
+    // Neither the policy nor the store resolves `..`, so these are ordinary keys.
     for target in ["GET /photos/public/../b", "GET /photos/public%2F..%2Fb"] {
         refused(&send(node, target, &[], "").await, 404, "NoSuchKey");
     }
@@ -307,7 +307,7 @@ async fn a_form_lets_nobody_in() {
 #[tokio::test(start_paused = true)]
 async fn who_may_do_nothing_with_a_bucket_does_not_hear_whether_it_is_there() {
     let (guarded, admin) = guarded_buckets(&["photos"]).await;
-    // Then objects are looked at before anybody is refused.
+    // A tag condition makes the node read the object before it denies access.
     let policy = r#"{"Statement": {"Effect": "Allow", "Principal": "*", "Action": "s3:GetObject*", "Resource": "arn:aws:s3:::photos/*",
         "Condition": {"StringEquals": {"s3:ExistingObjectTag/public": "yes"}}}}"#;
     let key = admin.split_once('.').unwrap();

@@ -1,4 +1,4 @@
-//! One request of a client over S3: what is known of it by now, and what its operation asks the region for.
+//! Per-request S3 state, and the helpers that operations use to read from and write to the region.
 
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, UNIX_EPOCH};
@@ -44,32 +44,32 @@ use crate::objects::{Destination, UploadKind};
 /// Pause before a write is repeated, so that changed bucket settings can reach this node.
 const SETTINGS_RETRY_DELAY: Duration = Duration::from_millis(20);
 
-/// What is known once the request was let through.
+/// State of a request that has passed the access check.
 pub(super) struct Asked {
     pub(super) caller: Caller,
     pub(super) admission: Admission,
-    /// The bucket that it names, if it names one.
+    /// The target bucket, if any.
     pub(super) bucket: Option<Namespace>,
-    /// What policies have looked at. It has no permission where that comes later.
+    /// Policy evaluation context. Its permission is `None` if authorization is deferred.
     pub(super) context: RequestContext,
 }
 
-/// A request.
+/// An in-flight S3 request.
 pub(super) struct Call {
     pub(super) api: Arc<Api>,
-    /// All of it but its body.
+    /// The request line, headers and extensions.
     pub(super) head: Parts,
     pub(super) body: SharedBody,
-    /// Names it in its answer and in logs.
+    /// Request ID, included in the response and in logs.
     pub(super) id: String,
     pub(super) trace: Option<TraceContext>,
     pub(super) signer: Mutex<Signer>,
-    /// The temporary key that it says to be signed with.
+    /// The temporary credentials that the request claims to be signed with.
     pub(super) temporary: OnceLock<TemporaryKey>,
-    /// What a form says that the library does not pass on.
+    /// POST form fields that s3s does not expose.
     pub(super) form: OnceLock<FormFields>,
     pub(super) asked: OnceLock<Asked>,
-    /// What the library gets in place of the document of the request, which it cannot read as it is: see `rewriting`.
+    /// Replacement for a request document that s3s cannot parse. See `rewriting`.
     pub(super) document: OnceLock<Bytes>,
     /// The tags of a CreateBucket request as a `Tagging` document. s3s does not parse them.
     pub(super) bucket_tags: OnceLock<String>,
@@ -80,16 +80,17 @@ pub(super) struct Call {
     recheck_budget: PolicyBudget,
 }
 
-/// A bucket that is there.
+/// A handle to an existing bucket, scoped to one request.
 #[derive(Clone)]
 pub(super) struct OpenBucket {
     pub(super) name: Namespace,
     pub(super) settings: Arc<Bucket>,
-    /// What policies have looked at before they let whoever asks use it. Those that other nodes know are asked again.
+    /// The policy context that access was authorized with. Other nodes use it to re-evaluate the
+    /// policies available to them.
     pub(super) context: RequestContext,
-    /// See [`Request::region`].
+    /// The region that must execute requests, if any. See [`Request::region`].
     pub(super) region: Option<RegionId>,
-    /// What whoever answers must have seen.
+    /// Writes that the serving region must have applied.
     pub(super) seen: SessionToken,
     /// Requests run in the bucket's home region, whatever the bucket's consistency level.
     pub(super) at_home: bool,
@@ -145,7 +146,7 @@ impl Call {
         }
     }
 
-    /// What the check of access has found out.
+    /// Returns the result of the access check.
     pub(super) fn asked(&self) -> &Asked {
         let asked = self.asked.get();
         asked.expect("s3s checks access before it calls an operation")
@@ -170,8 +171,8 @@ impl Call {
         }
     }
 
-    /// The bucket that somebody means by a name: `own`, if there is one. Else that of whoever has it, where names are given once in the whole
-    /// cluster.
+    /// Resolves a bucket name. Returns `own` unless that bucket does not exist, names are
+    /// cluster-wide, and another tenant has a bucket with this name.
     pub(super) fn meant(&self, own: Namespace, name: &str) -> Namespace {
         let namespaces = &self.api.region.context().namespaces;
         if !self.api.settings.s3_global_names || namespaces.read(&own, |known| known.bucket.is_some()) {
@@ -180,10 +181,10 @@ impl Call {
         namespaces.bucket_named(name).unwrap_or(own)
     }
 
-    /// What the bucket is called that the request names.
+    /// Returns the namespace of the request's bucket.
     ///
     /// # Errors
-    /// 400 where it names none.
+    /// 400 if the request does not specify a bucket.
     pub(super) fn bucket_name(&self) -> Result<&Namespace, S3Error> {
         let named = self.asked().bucket.as_ref();
         named.ok_or_else(|| {
@@ -194,10 +195,11 @@ impl Call {
         })
     }
 
-    /// The bucket that the request names.
+    /// Opens the request's bucket.
     ///
     /// # Errors
-    /// 404; 403 where nobody has asked yet whether that is allowed: [`Self::bucket_for`] does.
+    /// 404 if the bucket does not exist. 403 if authorization was deferred; use
+    /// [`Self::bucket_for`] in that case.
     pub(super) async fn bucket(&self) -> Result<OpenBucket, S3Error> {
         let context = self.asked().context.clone();
         match context.permission {
@@ -206,7 +208,8 @@ impl Call {
         }
     }
 
-    /// The same for what the path alone does not say. Who may not do that does not hear whether there is such a bucket.
+    /// Authorizes `attempt` and opens the request's bucket, for operations that cannot be
+    /// authorized from the path alone. Unauthorized callers do not learn whether the bucket exists.
     pub(super) async fn bucket_for(&self, attempt: &Attempt<'_>) -> Result<OpenBucket, S3Error> {
         let context = self.allow(attempt).await?;
         self.open_named(context).await
@@ -218,10 +221,10 @@ impl Call {
         Ok(bucket)
     }
 
-    /// A bucket, as its configuration is known here.
+    /// Opens a bucket using this node's view of its configuration.
     ///
     /// # Errors
-    /// 404.
+    /// 404 if the bucket does not exist.
     pub(super) async fn open(&self, name: Namespace, context: RequestContext) -> Result<OpenBucket, S3Error> {
         let region = &self.api.region;
         let look = || {
@@ -238,7 +241,8 @@ impl Call {
         };
         let may_be_old = !region.context().groups.knows_configurations() && needs_other_nodes();
         if settings.is_none() || may_be_old {
-            // Another node of this region may have made it a moment ago, or have had it keep versions before this one was started.
+            // Another node in this region may have just created the bucket, or enabled versioning
+            // before this node started.
             let catching_up = region.catch_up_with_configuration(&name);
             let caught_up = timeout(self.api.settings.write_timeout, catching_up).await;
             let late =
@@ -259,8 +263,8 @@ impl Call {
         }
     }
 
-    /// Has the region do something in the name of whoever asks, at the level of the bucket; but the home region of the bucket decides about writes
-    /// with a condition, so that one client in the world wins.
+    /// Executes a request on behalf of the caller, at the bucket's consistency level. Conditional
+    /// writes are decided by the bucket's home region, so that only one client wins globally.
     pub(super) async fn execute(
         &self,
         context: &RequestContext,
@@ -275,26 +279,27 @@ impl Call {
             context: Some(Box::new(context.clone())),
             ..request
         };
-        // The key may have ended since it was let through: a large body takes its time.
+        // The key may have expired or been revoked while a large body was being received.
         self.api
             .region
             .context()
             .authorize(&request, &self.recheck_budget)?;
-        // Boxed: it is large, and everything that an operation does is around it.
+        // Boxed because this large future would be embedded in the future of every operation.
         Box::pin(self.api.objects.execute(request, &asked.admission)).await
     }
 
-    /// Asks for objects, at the level of their bucket.
+    /// Runs an object query at the bucket's consistency level.
     pub(super) async fn query(&self, bucket: &OpenBucket, query: ObjectQuery) -> Result<Answer, S3Error> {
         let request = bucket.request(Action::Read(Query::Objects(query)));
         let answer = self.execute(&bucket.context, request).await;
         answer.map_err(of_region)
     }
 
-    /// A version of an object, be it a delete marker: that of this id, or the current one.
+    /// Returns version `id` of an object, or the current version. The result may be a delete
+    /// marker.
     ///
     /// # Errors
-    /// 403 where policies forbid just this version.
+    /// 403 if a policy denies access to this version.
     pub(super) async fn version(
         &self,
         bucket: &OpenBucket,
@@ -315,10 +320,11 @@ impl Call {
         Ok(found)
     }
 
-    /// Changes one object, by one operation or several at once.
+    /// Atomically applies one or more operations to an object.
     ///
     /// # Errors
-    /// 412 where the condition does not hold, 404 where what it names is not there, 503 where the home cannot be reached.
+    /// 412 if a precondition fails, 404 if it requires an object that does not exist, or 503 if the
+    /// home region is unreachable.
     pub(super) async fn write(
         &self,
         bucket: &OpenBucket,
@@ -419,30 +425,33 @@ pub(super) fn precondition_failed() -> S3Error {
     error(S3ErrorCode::PreconditionFailed, detail)
 }
 
-/// The id of a version that a client names, if it names one.
+/// Parses an optional version ID.
 ///
 /// # Errors
-/// 400.
+/// 400 if the ID is invalid.
 pub(super) fn version_id(text: Option<&str>) -> Result<Option<SubKey>, S3Error> {
     let Some(text) = text else { return Ok(None) };
     let wrong = || error(S3ErrorCode::InvalidArgument, "invalid version id specified");
     parse_version_id(text).map(Some).ok_or_else(wrong)
 }
 
-/// The end of the year 9999, in seconds: the library has no later date, and panics.
+/// The end of the year 9999, in Unix seconds. s3s panics on later dates.
 const LAST_SECOND: u64 = 253_402_300_799;
 
-/// A moment as documents and headers have it: in whole seconds, since headers have no others, and clients compare both. Rules can end objects in some
-/// million years.
+/// Converts a time to an S3 timestamp.
+///
+/// Truncates to whole seconds, because headers have no finer precision and clients compare them
+/// with documents. Clamps to the year 9999, because lifecycle rules can expire objects millions of
+/// years from now.
 pub(super) fn time(at: WallTime) -> Timestamp {
     let seconds = (at.as_micros() / 1_000_000).min(LAST_SECOND);
     (UNIX_EPOCH + Duration::from_secs(seconds)).into()
 }
 
-/// The key of an object.
+/// Parses an object key.
 ///
 /// # Errors
-/// 400.
+/// 400 if the key is invalid.
 pub(super) fn key(text: &str) -> Result<Key, S3Error> {
     Key::new(text).map_err(|wrong| of_name(&wrong))
 }

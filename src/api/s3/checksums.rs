@@ -1,7 +1,9 @@
-//! Checksums of what clients send: which they give, in headers or behind the body, and whether they are right. The library checks none.
+//! Parses and verifies the checksums that clients send in headers or trailers. s3s does not verify
+//! them.
 //!
-//! An object keeps one by its algorithm, in base64, and under `type` whether it is of the whole object. Where a client gives none, it gets one
-//! all the same, as with S3: CRC64NVME, which costs next to nothing.
+//! An object stores one base64 checksum under the algorithm's name, and the checksum type under
+//! `type`. As in S3, objects uploaded without a checksum get a CRC64NVME, which is cheap to
+//! compute.
 
 use axum::http::{HeaderMap, HeaderValue, StatusCode};
 use base64::Engine as _;
@@ -16,19 +18,19 @@ use crate::api::s3::guard::HASH_HEADER;
 use crate::api::s3::headers::header_text;
 use crate::wire::hex;
 
-/// Under what an object keeps what its checksum is of.
+/// Name of the entry that stores the checksum type.
 pub(super) const TYPE: &str = "type";
-/// The checksum is of all bytes of the object.
+/// Type of a checksum computed over all bytes of the object.
 pub(super) const FULL_OBJECT: &str = "FULL_OBJECT";
-/// It is of the checksums of the parts.
+/// Type of a checksum computed over the part checksums.
 pub(super) const COMPOSITE: &str = "COMPOSITE";
 
-/// Under what it keeps those of its parts, one behind the other: all are as long.
+/// Name of the entry that stores the concatenated, fixed-length part checksums.
 pub(super) const PARTS: &str = "parts";
 
 const HEADER: &str = "x-amz-checksum-";
 
-/// How a checksum is made.
+/// A checksum algorithm.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Algorithm {
     Crc32,
@@ -47,7 +49,7 @@ impl Algorithm {
         Self::Sha256,
     ];
 
-    /// As headers and objects name it.
+    /// Returns the name used in headers and object metadata.
     pub(super) fn name(self) -> &'static str {
         match self {
             Self::Crc32 => "crc32",
@@ -58,23 +60,23 @@ impl Algorithm {
         }
     }
 
-    /// The algorithm of a name, in whatever case.
+    /// Parses an algorithm name, ignoring case.
     pub(super) fn parse(name: &str) -> Option<Self> {
         let mut all = Self::ALL.into_iter();
         all.find(|algorithm| algorithm.name().eq_ignore_ascii_case(name))
     }
 
-    /// The one that a client has chosen, if it has.
+    /// Parses the algorithm requested by the client, if any.
     ///
     /// # Errors
-    /// 400 where it is not known.
+    /// 400 if the algorithm is unknown.
     pub(super) fn chosen(name: Option<&ChecksumAlgorithm>) -> Result<Option<Self>, S3Error> {
         let unknown = || error(S3ErrorCode::InvalidRequest, "unknown checksum algorithm");
         let chosen = name.map(|name| Self::parse(name.as_str()).ok_or_else(unknown));
         chosen.transpose()
     }
 
-    /// What a client says of a part when it completes an upload.
+    /// Returns the checksum that a `CompleteMultipartUpload` request supplies for `part`.
     pub(super) fn told_of(self, part: &CompletedPart) -> Option<&str> {
         let told = match self {
             Self::Crc32 => &part.checksum_crc32,
@@ -86,7 +88,7 @@ impl Algorithm {
         told.as_deref().filter(|told| !told.is_empty())
     }
 
-    /// The bytes of a checksum.
+    /// Returns the checksum length in bytes.
     fn bytes(self) -> usize {
         match self {
             Self::Crc32 | Self::Crc32c => 4,
@@ -96,7 +98,7 @@ impl Algorithm {
         }
     }
 
-    /// Its place in what the library makes of checksums.
+    /// Returns this algorithm's field in an s3s `Checksum`.
     fn of(self, sums: &mut Checksum) -> &mut Option<String> {
         match self {
             Self::Crc32 => &mut sums.checksum_crc32,
@@ -108,13 +110,13 @@ impl Algorithm {
     }
 }
 
-/// What a client says of the bytes that it sends.
+/// The digests that a client declares for a request body.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(super) struct Expected {
     md5: Option<[u8; 16]>,
     /// Value of `x-amz-content-sha256`, in hexadecimal.
     payload_hash: Option<String>,
-    /// The algorithm that it has chosen, with the checksum; none of one that comes behind the body.
+    /// The client's algorithm and checksum. The checksum is `None` if it is sent as a trailer.
     checksum: Option<(Algorithm, Option<String>)>,
 }
 
@@ -196,10 +198,10 @@ impl Expected {
         self.checksum.as_ref().map(|(algorithm, _)| *algorithm)
     }
 
-    /// Compares it with the sums of what has arrived, and what has come behind the body.
+    /// Compares the declared digests, including trailers, with the computed digests.
     ///
     /// # Errors
-    /// 400 where something else has arrived than was sent.
+    /// 400 on a mismatch, or if a checksum trailer is missing or undeclared.
     pub(super) fn check(&self, sums: &mut Summed, trailers: Option<&HeaderMap>) -> Result<(), S3Error> {
         if let Some(expected) = &self.payload_hash {
             let computed = sums.checksums.checksum_sha256.as_ref();
@@ -271,26 +273,26 @@ pub(super) fn declared_length(headers: &HeaderMap, length: Option<i64>) -> Optio
     decoded.and_then(|length| length.parse().ok()).or(length)
 }
 
-/// The text of a checksum, which has the right length.
+/// Validates that a checksum is base64 of the correct length, and returns it as text.
 fn checked(algorithm: Algorithm, value: &HeaderValue) -> Result<String, S3Error> {
     let bytes = STANDARD.decode(value.as_bytes()).ok();
     let is_right = bytes.is_some_and(|bytes| bytes.len() == algorithm.bytes());
     let text = value.to_str().ok().filter(|_| is_right);
     text.map(str::to_owned).ok_or_else(|| {
-        // No bytes have it.
+        // A malformed checksum cannot match any content.
         let detail = format!("value for {HEADER}{} header is invalid", algorithm.name());
         error(S3ErrorCode::BadDigest, detail)
     })
 }
 
-/// Adds up bytes as they pass.
+/// Computes MD5 and the selected checksums incrementally.
 #[derive(Default)]
 pub(super) struct Sums {
     md5: Md5,
     others: ChecksumHasher,
 }
 
-/// The sums of some bytes.
+/// The computed MD5 and checksums of a body.
 pub(super) struct Summed {
     pub(super) md5: [u8; 16],
     checksums: Checksum,
@@ -326,19 +328,19 @@ impl Sums {
 }
 
 impl Summed {
-    /// The MD5 as entity tags have it.
+    /// Returns the MD5 in hexadecimal, as used in entity tags.
     pub(super) fn etag(&self) -> String {
         format!("{:032x}", u128::from_be_bytes(self.md5))
     }
 
-    /// What an object keeps of one of them.
+    /// Takes the checksum for `algorithm` in its stored form.
     pub(super) fn kept(&mut self, algorithm: Algorithm) -> Vec<(String, String)> {
         let sum = algorithm.of(&mut self.checksums).take();
         sum.map_or_else(Vec::new, |sum| kept(algorithm, sum, FULL_OBJECT))
     }
 }
 
-/// How an object keeps a checksum.
+/// Builds the stored form of a checksum and its type.
 pub(super) fn kept(algorithm: Algorithm, sum: String, of: &str) -> Vec<(String, String)> {
     vec![
         (algorithm.name().to_owned(), sum),
@@ -346,7 +348,7 @@ pub(super) fn kept(algorithm: Algorithm, sum: String, of: &str) -> Vec<(String, 
     ]
 }
 
-/// The algorithm and the checksum that an object keeps, and what it is of.
+/// Returns an object's stored algorithm, checksum and checksum type.
 pub(super) fn stored(checksums: &[(String, String)]) -> Option<(Algorithm, &str, &str)> {
     let mut found = checksums
         .iter()
@@ -356,12 +358,13 @@ pub(super) fn stored(checksums: &[(String, String)]) -> Option<(Algorithm, &str,
     Some((algorithm, sum, of.map_or(FULL_OBJECT, |(_, of)| of)))
 }
 
-/// That of a part, as an object keeps its own; nothing where it keeps none of parts.
+/// Returns the checksum of part `number` in stored form. The result is empty if the object has no
+/// checksum for that part.
 pub(super) fn of_part(checksums: &[(String, String)], number: i32) -> Vec<(String, String)> {
     let found = stored(checksums).and_then(|(algorithm, _, of)| {
         let (_, sums) = checksums.iter().find(|(name, _)| name == PARTS)?;
         let place = usize::try_from(number).ok()?.checked_sub(1)?;
-        // In base64.
+        // Length of one base64-encoded checksum.
         let length = algorithm.bytes().div_ceil(3) * 4;
         let sum = sums.get(place * length..(place + 1) * length)?;
         Some(kept(algorithm, sum.to_owned(), of))
@@ -369,7 +372,7 @@ pub(super) fn of_part(checksums: &[(String, String)], number: i32) -> Vec<(Strin
     found.unwrap_or_default()
 }
 
-/// The same as documents show it.
+/// Converts stored checksums to their response representation.
 pub(super) fn shown(checksums: &[(String, String)]) -> Checksum {
     let mut shown = Checksum::default();
     if let Some((algorithm, sum, of)) = stored(checksums) {
@@ -401,7 +404,7 @@ mod tests {
         Expected::of(&headers.collect())
     }
 
-    /// The code that is answered to `hello`, which is right where it is empty.
+    /// Verifies the body `hello`. Returns the error code, or an empty string on success.
     fn checked(headers: &[(&'static str, &str)], trailer: Option<&str>) -> String {
         let mut trailers = HeaderMap::new();
         if let Some(trailer) = trailer {

@@ -1,11 +1,13 @@
-//! The framing `aws-chunked`: chunks with their size before them, and trailers behind the last one.
+//! The `aws-chunked` encoding: size-prefixed chunks followed by trailers.
 //!
 //! ```text
 //! 5;chunk-signature=…\r\nhello\r\n0;chunk-signature=…\r\nx-amz-checksum-crc32:…\r\n\r\n
 //! ```
-//! The library that takes it apart keeps each chunk in memory until it is whole, and some clients send an object as a single one. Chunks
-//! without signatures are therefore cut to what has arrived of them; those that are signed have a limit, since only a whole one can be checked.
-//! Of a request that is not signed at all the library knows no framing, so it is taken off here.
+//!
+//! s3s buffers each chunk until it is complete, and some clients send a whole object as one chunk.
+//! Unsigned chunks are therefore split as they arrive. Signed chunks can be verified only as a
+//! whole, so their size is limited instead. s3s does not decode the framing of unsigned requests,
+//! so this module removes it.
 
 use axum::http::{HeaderMap, HeaderName, HeaderValue};
 use bytes::Bytes;
@@ -13,12 +15,12 @@ use s3s::{S3Error, S3ErrorCode};
 
 use crate::model::limits;
 
-/// Bytes of the line before a chunk: its size and a signature of 64 digits.
+/// Maximum length of a chunk header line, which holds the size and a 64-digit signature.
 const LINE_BYTES_MAX: usize = 256;
-/// Bytes behind the last chunk: a checksum, and its name.
+/// Maximum length of the trailers, which hold a checksum and its name.
 const TRAILER_BYTES_MAX: usize = 4 * 1024;
 
-/// Why a body is not framed as it says.
+/// An error in `aws-chunked` framing.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub(super) enum ChunkError {
     #[error(
@@ -45,38 +47,38 @@ impl From<ChunkError> for S3Error {
     }
 }
 
-/// What becomes of the framing.
+/// The handling of a body's `aws-chunked` framing.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Framing {
-    /// It stays, with the signatures in it.
+    /// Passed through unchanged, including the signatures.
     Signed,
-    /// It is made anew, with smaller chunks.
+    /// Re-encoded with smaller chunks.
     Unsigned,
-    /// It goes.
+    /// Stripped, leaving only the content.
     Removed,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Place {
-    /// In the line before a chunk.
+    /// Reading a chunk header line.
     Line,
-    /// In a chunk of which so much is still to come.
+    /// Reading chunk data, with this many bytes remaining.
     Chunk(u64),
-    /// In the end of its line, of which so many bytes are still to come.
+    /// Reading the CRLF after a chunk, with this many bytes remaining.
     End(usize),
-    /// Behind the last chunk.
+    /// Reading the trailers after the final chunk.
     Trailers,
 }
 
-/// Frames a body anew.
+/// Incrementally parses an `aws-chunked` body and rewrites its framing.
 #[derive(Debug)]
 pub(super) struct Reframer {
     framing: Framing,
     place: Place,
     line: Vec<u8>,
-    /// Where the framing goes: what was behind the last chunk.
+    /// Buffered trailers. Used only if the framing is removed.
     trailers: Vec<u8>,
-    /// What has arrived of a signed chunk, with what keeping each piece takes.
+    /// Bytes received of the current signed chunk, including per-piece overhead.
     chunk_bytes: usize,
     kept_bytes: usize,
 }
@@ -93,15 +95,15 @@ impl Reframer {
         }
     }
 
-    /// The most that the library has kept at a time until now: of signed chunks, which it checks as a whole.
+    /// Returns the peak number of bytes that s3s has buffered to verify a signed chunk.
     pub(super) fn kept_bytes(&self) -> usize {
         self.kept_bytes
     }
 
-    /// Takes what has arrived, and adds to `out` what is to be passed on for it.
+    /// Consumes `input` and appends the resulting pieces to `out`.
     ///
     /// # Errors
-    /// [`ChunkError`].
+    /// Returns [`ChunkError`] if the framing is malformed or a signed chunk is too large.
     pub(super) fn take(&mut self, mut input: Bytes, out: &mut Vec<Bytes>) -> Result<(), ChunkError> {
         while !input.is_empty() {
             match self.place {
@@ -143,12 +145,12 @@ impl Reframer {
         Ok(())
     }
 
-    /// The line before a chunk, or a part of it.
+    /// Consumes all or part of a chunk header line.
     fn take_line(&mut self, input: &mut Bytes, out: &mut Vec<Bytes>) -> Result<(), ChunkError> {
         let end = input.iter().position(|byte| *byte == b'\n');
         let part = input.split_to(end.map_or(input.len(), |end| end + 1));
         self.line.extend_from_slice(&part);
-        // `>`: what is exactly as long still fits.
+        // The limit is inclusive.
         if self.line.len() > LINE_BYTES_MAX {
             return Err(ChunkError::Malformed);
         }
@@ -177,17 +179,17 @@ impl Reframer {
             return Ok(());
         }
         self.trailers.extend_from_slice(&piece);
-        // `>`: what is exactly as long still fits.
+        // The limit is inclusive.
         match self.trailers.len() > TRAILER_BYTES_MAX {
             true => Err(ChunkError::Malformed),
             false => Ok(()),
         }
     }
 
-    /// The body has ended. Where its framing was taken off: what came behind the last chunk.
+    /// Ends the body. Returns the trailers if the framing was removed.
     ///
     /// # Errors
-    /// [`ChunkError`] where that chunk has not come.
+    /// Returns [`ChunkError`] if the final chunk is missing or the trailers are malformed.
     pub(super) fn finish(self) -> Result<Option<HeaderMap>, ChunkError> {
         if self.place != Place::Trailers {
             return Err(ChunkError::Truncated);
@@ -207,11 +209,11 @@ impl Reframer {
     }
 }
 
-/// The number that a line begins with.
+/// Parses the size at the start of a chunk header line.
 fn chunk_size(line: &[u8]) -> Option<u64> {
     let line = std::str::from_utf8(line.strip_suffix(b"\r\n")?).ok()?;
     let size = line.split(';').next()?;
-    // The parser alone would take a sign.
+    // `from_str_radix` alone would accept a leading `+`.
     let is_number = size.bytes().all(|byte| byte.is_ascii_hexdigit());
     let size = u64::from_str_radix(size, 16).ok()?;
     is_number.then_some(size)
@@ -221,7 +223,7 @@ fn chunk_size(line: &[u8]) -> Option<u64> {
 mod tests {
     use super::*;
 
-    /// What is passed on of a body that arrives in pieces of so many bytes.
+    /// Feeds `body` in pieces of `piece` bytes and returns the output.
     fn reframed(framing: Framing, body: &str, piece: usize) -> Result<String, ChunkError> {
         let (mut reframer, mut out) = (Reframer::new(framing), Vec::new());
         for piece in body.as_bytes().chunks(piece) {

@@ -1,4 +1,4 @@
-//! Clients of S3 in tests: strangers, and those who sign as Amazon says.
+//! S3 test clients for anonymous requests and requests signed with AWS Signature Version 4.
 
 use std::sync::Arc;
 use std::time::SystemTime;
@@ -18,7 +18,7 @@ use crate::objects::Objects;
 use crate::ports::clock::time_text;
 use crate::wire::hex;
 
-/// A region that is alone, so that it decides about conditional writes.
+/// A single-region cluster, so that conditional writes are decided locally.
 const REGIONS: &str = "
 cluster = 'test'
 partitions = 4
@@ -27,10 +27,10 @@ region = [{ id = 'us', node = [{ id = 'us-1', http = 'a:1', quic = 'a:2' }] }]
 
 pub(super) const HOST: &str = "a:9";
 
-/// What stands in place of the hash of a body that is not signed.
+/// Payload hash placeholder for an unsigned body.
 pub(super) const UNSIGNED: &str = "UNSIGNED-PAYLOAD";
 
-/// Sends a request to the port of S3; `target` is the method and the address.
+/// Sends a request to the S3 port. `target` is the method and the URI, separated by a space.
 pub(crate) async fn send(
     node: &Assembly,
     target: &str,
@@ -55,21 +55,21 @@ fn mac(key: &[u8], text: &str) -> Vec<u8> {
     hmac::sign(&key, text.as_bytes()).as_ref().to_vec()
 }
 
-/// A moment as signatures have it, and what they are good for: a day, a region and a service.
+/// Returns the signature timestamp and the credential scope (date, region and service) for `at`.
 pub(super) fn scope_of(at: SystemTime) -> (String, String) {
     let now = time_text(at).replace(['-', ':'], "");
     let scope = format!("{}/us-east-1/s3/aws4_request", &now[..8]);
     (format!("{}Z", &now[..15]), scope)
 }
 
-/// Signs a text.
+/// Signs `text` with the key derived from `secret` and `scope`.
 pub(super) fn sign(secret: &str, scope: &str, text: &str) -> String {
     let key = format!("AWS4{secret}").into_bytes();
     let key = scope.split('/').fold(key, |key, part| mac(&key, part));
     hex::encode(&mac(&key, text))
 }
 
-/// Signs a request, which is written in the one way that signatures want.
+/// Returns the signature of a canonical request.
 pub(super) fn signature(secret: &str, (now, scope): (&str, &str), request: &str) -> String {
     let request = digest::digest(&digest::SHA256, request.as_bytes());
     let text = format!(
@@ -79,8 +79,9 @@ pub(super) fn signature(secret: &str, (now, scope): (&str, &str), request: &str)
     sign(secret, scope, &text)
 }
 
-/// A signed address: the method and the address, with what proves from a moment on, for so many seconds, that the holder of a key lets anybody do
-/// that. What is asked there stands as signatures want it.
+/// Returns `target` with a presigned URL that is valid for `seconds`, starting at `from`.
+///
+/// Query parameters in `target` must be canonically encoded.
 pub(super) fn presigned((id, secret): (&str, &str), target: &str, from: SystemTime, seconds: u32) -> String {
     let (method, address) = target.split_once(' ').unwrap();
     let (path, asked) = address.split_once('?').unwrap_or((address, ""));
@@ -99,8 +100,9 @@ pub(super) fn presigned((id, secret): (&str, &str), target: &str, from: SystemTi
     format!("{method} {path}?{query}&X-Amz-Signature={signature}")
 }
 
-/// Sends a request that is signed with an access key id and its secret; `hash` is what the signature says of the body. What is asked in the
-/// address stands as signatures want it: in order, and each with `=`.
+/// Sends a request signed with an access key ID and secret. `hash` is the signed payload hash.
+///
+/// The query must be canonical: sorted, with `=` after every parameter name.
 pub(super) async fn send_signed(
     node: &Assembly,
     (id, secret): (&str, &str),
@@ -130,7 +132,7 @@ pub(super) async fn send_signed(
     send(node, target, &headers, body).await
 }
 
-/// What a browser sends with these fields and a file. It has put `x` between them.
+/// Builds a `multipart/form-data` body with the boundary `x`.
 pub(super) fn form(fields: &[(&str, &str)], file: &str) -> String {
     let begin = |name: &str| format!("--x\r\nContent-Disposition: form-data; name=\"{name}\"");
     let fields = fields
@@ -140,7 +142,7 @@ pub(super) fn form(fields: &[(&str, &str)], file: &str) -> String {
     fields.chain([file]).collect()
 }
 
-/// What stands in all elements of this name in the document of an answer.
+/// Returns the text of every XML element called `name` in the response body.
 pub(crate) fn texts<'a>(answer: &'a Answer, name: &str) -> Vec<&'a str> {
     let text = std::str::from_utf8(&answer.body).unwrap();
     let begin = format!("<{name}>");
@@ -150,14 +152,15 @@ pub(crate) fn texts<'a>(answer: &'a Answer, name: &str) -> Vec<&'a str> {
         .collect()
 }
 
-/// Expects an error.
+/// Asserts that the response is an S3 error with the given status and code.
 #[track_caller]
 pub(crate) fn refused(answer: &Answer, status: u16, code: &str) {
     let found = (answer.status.as_u16(), texts(answer, "Code"));
     assert_eq!(found, (status, vec![code]), "{answer:?}");
 }
 
-/// A node that is not alone, as [`Client`] has one that is: what the other region sends, tests say.
+/// Starts a node in a two-region cluster and creates the bucket `photos`. The test simulates the
+/// other region.
 pub(super) async fn start_beside_another_region() -> TestServer {
     let server = TestServer::start().await;
     let home = r#"{"home_region": "us-east", "force": true}"#;
@@ -166,7 +169,8 @@ pub(super) async fn start_beside_another_region() -> TestServer {
     server
 }
 
-/// A stranger, who may do everything at a node that asks nobody for a key. There is a bucket, `photos`.
+/// An anonymous client with full access to a node that requires no authentication. The node starts
+/// with the bucket `photos`.
 pub(super) struct Client(Assembly);
 
 impl Client {
@@ -193,7 +197,7 @@ impl Client {
         send(&self.0, target, headers, body).await
     }
 
-    /// What has its objects.
+    /// Returns the node's object service.
     pub(super) fn objects(&self) -> Objects {
         self.0.surface().0.objects.clone()
     }
@@ -203,12 +207,12 @@ impl Client {
         self.send(target, &[], "").await
     }
 
-    /// Sends a request with a body, which is taken.
+    /// Sends a request with a body and asserts that the status is 200.
     pub(super) async fn put(&self, target: &str, body: impl Into<Body>) -> Answer {
         self.send(target, &[], body).await.expect(200)
     }
 
-    /// Signs with what such a node gives everybody.
+    /// Sends a request signed with the well-known anonymous credentials.
     pub(super) async fn send_signed(
         &self,
         target: &str,
@@ -219,7 +223,7 @@ impl Client {
         send_signed(&self.0, key, target, headers, body).await
     }
 
-    /// Has the bucket keep versions from now on, or not any more.
+    /// Enables or suspends versioning on the bucket.
     pub(super) async fn set_versioning(&self, status: &str) {
         let body = format!("<VersioningConfiguration><Status>{status}</Status></VersioningConfiguration>");
         self.put("PUT /photos?versioning", body).await;

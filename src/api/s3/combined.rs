@@ -1,4 +1,5 @@
-//! Entity tag and checksum of an object that was uploaded in parts, from those of the parts: nobody reads it again.
+//! Computes the entity tag and checksum of a multipart object from its parts' metadata, without
+//! rereading the data.
 
 use std::sync::Arc;
 
@@ -10,7 +11,8 @@ use s3s::crypto::{Checksum as _, Crc32, Crc32c, Crc64Nvme, Md5, Sha1, Sha256};
 use crate::api::s3::checksums::{Algorithm, COMPOSITE, stored};
 use crate::model::object::ObjectVersion;
 
-/// The entity tag of an object whose parts have these: the MD5 of theirs, and how many they are. None where one of them is no MD5.
+/// Returns a multipart entity tag: the MD5 of the part MD5s, followed by the part count. Returns
+/// `None` if a part's entity tag is not an MD5.
 pub(super) fn etag<'a>(parts: impl IntoIterator<Item = &'a str>) -> Option<String> {
     let (mut md5, mut count) = (Md5::default(), 0);
     for part in parts {
@@ -22,7 +24,8 @@ pub(super) fn etag<'a>(parts: impl IntoIterator<Item = &'a str>) -> Option<Strin
     Some(format!("{:032x}-{count}", u128::from_be_bytes(md5.finalize())))
 }
 
-/// The checksum of an object with these parts: of all of its bytes, or of theirs. None where a part lacks one.
+/// Returns the full-object or composite checksum of `parts`. Returns `None` if a part has no
+/// checksum for `algorithm`, or if the algorithm does not support the checksum type.
 pub(super) fn checksum(algorithm: Algorithm, of: &str, parts: &[Arc<ObjectVersion>]) -> Option<String> {
     let sums = parts.iter().map(|part| {
         let (_, sum, _) = stored(&part.checksums).filter(|(found, ..)| *found == algorithm)?;

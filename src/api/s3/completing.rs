@@ -1,7 +1,10 @@
-//! Completing an upload: its parts become one object, whose bytes nobody reads again. The object is written and the upload removed at once.
+//! `CompleteMultipartUpload`: joins the parts into an object without rereading their data. Writing
+//! the object and removing the upload are atomic.
 //!
-//! The region in which the upload was begun does that, or under a condition the home region of the bucket. Both could do it at the same time, and make
-//! two versions: so before the home is asked the upload is marked, and from then on the home alone completes it.
+//! An upload is completed by the region that initiated it or, for conditional requests, by the
+//! bucket's home region. If both did so concurrently, they would create two versions. The upload is
+//! therefore marked before the request goes to the home region, and from then on only the home
+//! region can complete it.
 
 use std::sync::Arc;
 
@@ -22,16 +25,17 @@ use crate::model::limits;
 use crate::model::object::{NULL_VERSION, ObjectVersion, UPLOAD, pair_bytes};
 use crate::model::request::{Operation, Precondition};
 
-/// The entity tag of what an upload will be, once the home region of the bucket alone completes it.
+/// Sentinel entity tag for an upload that only the bucket's home region may complete.
 const FOR_HOME: &str = "home";
 
-/// Those that the client names, in its order, which must be theirs.
+/// Validates the client's part list, which must be in ascending order, and returns the matching
+/// uploaded parts.
 fn chosen(
     named: &[CompletedPart],
     parts: &[UploadPartView],
     begun: &ObjectVersion,
 ) -> Result<Vec<Arc<ObjectVersion>>, S3Error> {
-    // Who wants a checksum of those of the parts must name them, too.
+    // A composite checksum requires the request to list every part's checksum.
     let needed = checksums::stored(&begun.checksums).filter(|(.., of)| *of == COMPOSITE);
     let mut chosen: Vec<Arc<ObjectVersion>> = Vec::with_capacity(named.len());
     let mut last = 0;
@@ -75,7 +79,7 @@ fn chosen(
     Ok(chosen)
 }
 
-/// Whether a part is what the client says of it.
+/// Returns whether an uploaded part matches the entity tag and checksums in the request.
 fn is_meant(named: &CompletedPart, part: &ObjectVersion) -> bool {
     let has_checksum = |algorithm: Algorithm| {
         let mut stored = part.checksums.iter();
@@ -115,7 +119,8 @@ fn check_checksums(
     Ok(())
 }
 
-/// What the object will be, but for its bytes. It must be what the client expects.
+/// Builds the metadata of the completed object, and checks it against the size and checksums in the
+/// request.
 fn whole(
     begun: &ObjectVersion,
     chosen: &[Arc<ObjectVersion>],
@@ -137,7 +142,7 @@ fn whole(
             .filter_map(|part| checksums::stored(&part.checksums));
         let of_parts = of_parts.map(|(_, sum, _)| sum).collect();
         sums.push((checksums::PARTS.to_owned(), of_parts));
-        // `>`: exactly as much has room.
+        // Drop the part checksums if they exceed the (inclusive) limit.
         if pair_bytes(&sums) > limits::OBJECT_CHECKSUMS_BYTES_MAX {
             sums.pop();
         }
@@ -165,7 +170,7 @@ pub(super) async fn complete(
     let named = named.filter(|named| !named.is_empty());
     let named =
         named.ok_or_else(|| error(S3ErrorCode::MalformedXML, "you must specify at least one part"))?;
-    // Of the others none is taken that is small enough to have its bytes in its row.
+    // Only the last part can be small enough to have its data stored inline.
     let last = named.last().and_then(|last| last.part_number);
     let last = last.and_then(|last| u32::try_from(last).ok()).unwrap_or(0);
     let (begun, parts) = match all_parts(call, &bucket, &key, &id, last).await {
@@ -201,16 +206,16 @@ pub(super) async fn complete(
     };
     let written = ending.write(call, (&mut bucket, &key), version, condition).await;
     let version_id = match written {
-        // Somebody else has completed it meanwhile.
+        // A concurrent request completed the upload.
         Err(failed) if *failed.code() == S3ErrorCode::NoSuchKey => {
             return repeated(call, &bucket, &key, &named, input).await?.ok_or(failed);
         }
         written => written?.id,
     };
-    // Its bytes are pinned until the record refers to them.
+    // The data must stay pinned until the record refers to it.
     drop(stored);
     for remove in rows {
-        // What stays belongs to no upload any more, and goes when somebody tidies up.
+        // Best effort: any remaining rows are orphans, which a later cleanup removes.
         let _ = write_parts(call, &bucket, &key, Vec::new(), remove).await;
     }
     Ok(completed(call, input, etag, version_id, sums, expiration))
@@ -221,7 +226,7 @@ pub(super) struct Ending<'a> {
     pub(super) id: &'a str,
     pub(super) begun: Begun,
     pub(super) parts: &'a [UploadPartView],
-    /// Those that are removed with it: all that one write can.
+    /// Rows to remove together with the upload, as many as fit in one write.
     pub(super) rows: Vec<SubKey>,
 }
 
@@ -241,7 +246,8 @@ impl Ending<'_> {
         removed.map(drop).map_err(unless_marked)
     }
 
-    /// Writes the object where that is decided, and removes the upload with it.
+    /// Atomically writes the object and removes the upload, in the region responsible for
+    /// completing it.
     async fn write(
         mut self,
         call: &Call,
@@ -255,14 +261,16 @@ impl Ending<'_> {
         }
         self.leave_to_home(call, bucket, key).await?;
         let condition = match condition {
-            // It holds for everything, and has the home decide like any other.
+            // This condition always holds, but routes the write to the home region.
             Precondition::None => Precondition::DiffersFrom(Vec::new()),
             condition => condition,
         };
         write_version(call, bucket, key, version, condition, self.removal()?).await
     }
 
-    /// Marks the upload, unless the home region of the bucket is the one in which it was begun. Then that home is asked, once it has heard of all this.
+    /// Hands the upload over to the bucket's home region. Marks the upload unless it was initiated
+    /// there, then routes `bucket` to the home region with a session that covers the mark and all
+    /// parts.
     async fn leave_to_home(
         &mut self,
         call: &Call,
@@ -291,7 +299,8 @@ impl Ending<'_> {
         Ok(())
     }
 
-    /// Nothing is written where the upload is not there any more, or was marked meanwhile: so it becomes one object only.
+    /// Returns the writes that remove the upload. They fail if the upload was concurrently removed
+    /// or marked, so an upload yields at most one object.
     fn removal(&self) -> Result<[(Precondition, Operation); 2], S3Error> {
         let head = row(self.id, 0)?;
         let others = self.rows.iter().filter(|row| **row != head).cloned().collect();
@@ -304,7 +313,8 @@ impl Ending<'_> {
     }
 }
 
-/// The client has set no condition that could have failed: somebody else has marked the upload.
+/// Converts a failed precondition into a retryable error. The client set no condition, so a
+/// concurrent request must have marked the upload.
 fn unless_marked(failed: S3Error) -> S3Error {
     match *failed.code() == S3ErrorCode::PreconditionFailed {
         true => of_region(RegionError::unavailable(
@@ -339,7 +349,8 @@ fn completed(
     })
 }
 
-/// The answer to who completes an upload once more, since the first answer got lost: its object is there, and has just these parts.
+/// Handles a completion that is retried after a lost response. Returns the response if the current
+/// object was created from this upload with the same parts.
 async fn repeated(
     call: &Call,
     bucket: &OpenBucket,
@@ -355,7 +366,7 @@ async fn repeated(
         return Ok(None);
     };
     let current = call.version(bucket, key, None).await?;
-    // Another upload, or who sends the same at once, makes an object that is just like it.
+    // The entity tag is not enough, because another upload can produce an identical object.
     let upload = (UPLOAD.to_owned(), input.upload_id.clone());
     let is_its_own =
         |current: &ObjectView| current.version.etag == etag && current.version.headers.contains(&upload);
@@ -363,19 +374,20 @@ async fn repeated(
         return Ok(None);
     };
     check_checksums(&input, &current.version.checksums)?;
-    // Whoever has completed it in another region may have heard of no success, and this one may lack its bytes.
+    // The original completion may have run in another region without being acknowledged, and this
+    // region may be missing the data.
     let parts = [Arc::clone(&current.version)];
     let (objects, timeout) = (&call.api.objects, call.api.settings.write_timeout);
     let joined = objects
         .join(&call.destination(bucket, key), &parts, &call.asked().admission)
         .await;
     joined.map_err(of_region)?;
-    // It removes nothing, and waits for other regions as the write did that has.
+    // This write is a no-op, but waits for other regions as the original write did.
     write_parts(call, bucket, key, Vec::new(), vec![row(&input.upload_id, 0)?]).await?;
     let confirming = objects.confirm_bytes(&bucket.name, key, &current.version, timeout);
     Box::pin(confirming).await.map_err(of_region)?;
     let sums = checksums::shown(&current.version.checksums);
-    // As `write_version` tells it.
+    // Omit the null version ID, like `write_version`.
     let id = Some(current.id.to_string()).filter(|id| id != NULL_VERSION);
     let object = (key.as_str(), current.version.size, &current.tags[..]);
     let expiration = lifecycle::told(bucket, object, current.written.hlc.wall());

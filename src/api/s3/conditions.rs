@@ -100,7 +100,7 @@ impl Conditions {
         (bucket, key): (&OpenBucket, &Key),
         id: Option<SubKey>,
     ) -> Result<Precondition, S3Error> {
-        // It applies only to GET and HEAD.
+        // `If-Modified-Since` applies only to GET and HEAD.
         self.if_modified_since = None;
         // Some clients quote the wildcard. Reading it as an entity tag would overwrite the object.
         if matches!(&self.if_none_match, Precondition::DiffersFrom(tags) if tags == &["*"]) {
@@ -118,7 +118,7 @@ impl Conditions {
         }
         call.allow_comparison(&bucket.name, key, id.as_ref().map(SubKey::as_str))
             .await?;
-        // The home region decides all conditions, including those that need a read.
+        // The home region evaluates all conditions, even conditions that require a read.
         let home = OpenBucket {
             at_home: true,
             ..bucket.clone()
@@ -201,7 +201,7 @@ fn parse_range(text: &str) -> Option<Range> {
         .then_some(Range::Int { first, last })
 }
 
-/// What must hold of an object for it to be deleted.
+/// Preconditions for deleting an object.
 pub(super) struct DeleteConditions {
     pub(super) condition: Precondition,
     pub(super) size: Option<i64>,
@@ -209,7 +209,7 @@ pub(super) struct DeleteConditions {
 }
 
 impl DeleteConditions {
-    /// Whether size and time are as they must be. The store looks at the condition.
+    /// Returns whether the size and modification time match. The store evaluates `condition`.
     pub(super) fn hold_for(&self, found: &ObjectView) -> bool {
         let is_as_large = |size: i64| u64::try_from(size) == Ok(found.version.size);
         let modified = time(found.written.hlc.wall());

@@ -1,5 +1,7 @@
-//! Copies of objects. What is copied onto itself keeps its bytes; all else goes through this node, and the nodes of its new place find most
-//! chunks on their disks already.
+//! Server-side object copies.
+//!
+//! Copying an object onto itself reuses its data. Other copies stream through this node, and the
+//! destination nodes deduplicate the chunks that they already store.
 //!
 //! As in S3, a copy is a single-part object. Its entity tag and checksum are recomputed if the
 //! source was a multipart upload or if the client requests another checksum algorithm.
@@ -31,31 +33,32 @@ use crate::model::request::Precondition;
 use crate::objects::{Destination, StoreFailure, Stored};
 use crate::ports::clock::Clock as _;
 
-/// What is copied.
+/// The source object of a copy.
 pub(super) struct Source {
     pub(super) bucket: OpenBucket,
     pub(super) key: Key,
     pub(super) view: ObjectView,
-    /// It was named by the id of a version.
+    /// Whether the request specified a source version ID.
     is_by_id: bool,
 }
 
 impl Source {
-    /// The version, as answers name it.
+    /// Returns the source version ID as reported in responses.
     pub(super) fn id(&self) -> Option<String> {
         reading::shown_id(&self.bucket, &self.view.id)
     }
 
-    /// Whether it is copied onto itself.
+    /// Returns whether the source has this bucket and key.
     fn is_at(&self, bucket: &OpenBucket, key: &Key) -> bool {
         self.bucket.name == bucket.name && self.key == *key
     }
 }
 
-/// Finds what the headers say is to be copied, which whoever asks must be allowed to read.
+/// Resolves `x-amz-copy-source` and checks that the caller may read the object.
 ///
 /// # Errors
-/// 403, 404, and 412 where it is not what the client wants.
+/// 403 if access is denied, 404 if the source does not exist, or 412 if a source precondition
+/// fails.
 pub(super) async fn source(call: &Call) -> Result<Source, S3Error> {
     let headers = &call.head.headers;
     let Some(CopySource::Bucket {
@@ -85,7 +88,7 @@ pub(super) async fn source(call: &Call) -> Result<Source, S3Error> {
     }
     let view = reading::present(&bucket, found, id.is_some())?;
     let checked = Conditions::of_copy_source(call).check(&view);
-    // Also where the client has it: a copy is no answer to that.
+    // A copy never returns 304, so every failed condition is a 412.
     checked.map_err(|_| precondition_failed())?;
     let object = (&*bucket_name, key.as_str(), id.as_ref().map(SubKey::as_str));
     call.audit_object("s3.GetObject", object, StatusCode::OK);
@@ -97,7 +100,7 @@ pub(super) async fn source(call: &Call) -> Result<Source, S3Error> {
     })
 }
 
-/// Puts some bytes of the source to another key.
+/// Copies a byte range of the source to a destination.
 pub(super) async fn store_range(
     call: &Call,
     source: &Source,
@@ -124,20 +127,21 @@ pub(super) async fn store_range(
     })
 }
 
-/// What is said of an object.
+/// An object's system headers and user-defined metadata.
 struct Description {
     headers: Vec<(String, String)>,
     metadata: Vec<(String, String)>,
 }
 
-/// What is to be different about a copy: all else is as of the source.
+/// Attributes that the request overrides. All other attributes are copied from the source.
 struct Changes {
     description: Option<Description>,
     tags: Option<Vec<(String, String)>>,
     algorithm: Option<Algorithm>,
     /// The website redirect. It comes from the request, whatever the metadata directive is.
     redirect: Option<String>,
-    /// There is one storage class, and yet who names it wants the copy to be written.
+    /// Whether the request specifies a storage class. This counts as a change even though only one
+    /// class exists.
     names_class: bool,
 }
 
@@ -183,7 +187,7 @@ impl Changes {
             && !self.names_class
     }
 
-    /// The copy, without its bytes.
+    /// Builds the metadata of the copy, without its data.
     fn applied_to(self, source: &ObjectView) -> ObjectVersion {
         let version = &source.version;
         let Description { headers, metadata } = self.description.unwrap_or_else(|| {
@@ -304,7 +308,7 @@ pub(super) async fn copy(
         now(call),
     );
     let written = write_version(call, &bucket, &key, version, condition, None).await?;
-    // Its bytes are pinned until the record refers to them.
+    // The data must stay pinned until the record refers to it.
     drop(stored);
     Ok(S3Response::new(CopyObjectOutput {
         copy_object_result: Some(CopyObjectResult {
@@ -324,7 +328,7 @@ pub(super) async fn copy(
     }))
 }
 
-/// When something was written that has just been.
+/// Returns the node's current wall-clock time.
 pub(super) fn now(call: &Call) -> WallTime {
     call.api.region.context().clock.now()
 }

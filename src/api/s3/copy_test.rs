@@ -1,4 +1,4 @@
-//! Copies of objects over S3, which tools ask for in many ways.
+//! Tests of the `CopyObject` variants that S3 clients send.
 
 use crate::api::s3::client_test::{Client, refused, texts};
 

@@ -1,4 +1,4 @@
-//! Where the library answers otherwise than S3, and lets nobody say it better, its answers are put right before they go out.
+//! Patches s3s responses that differ from S3 and cannot be customized through the s3s API.
 
 use axum::body::{Body, to_bytes};
 use axum::http::{HeaderMap, HeaderValue, Response, StatusCode, header};
@@ -11,9 +11,10 @@ use crate::api::s3::listing::PLAIN;
 use crate::api::s3::sts;
 use crate::model::policy::Permission;
 
-/// How the library tells that a form is not as its policy says. To S3 that is no fault of the policy, but something that it does not allow.
+/// The error that s3s returns when a form violates its POST policy. S3 returns `AccessDenied`
+/// instead.
 const UNMET: &str = "<Code>InvalidPolicyDocument</Code><Message>";
-/// What stands behind that where the policy itself is wrong.
+/// Start of the s3s error message when the POST policy itself is malformed.
 const UNREADABLE: &str = "failed to parse";
 
 /// Response extension with a document that replaces the one that s3s serialized.
@@ -97,7 +98,8 @@ fn is_unmet(document: &str) -> bool {
     message.is_some_and(|message| !message.starts_with(UNREADABLE))
 }
 
-/// An error says which request it is about, also where somebody has kept only the document.
+/// Adds the request ID to an error document, so that the body alone identifies the request. Also
+/// maps POST policy violations to `AccessDenied`.
 fn with_id(document: &str, id: &str) -> String {
     let document = document.replace("</Error>", &format!("<RequestId>{id}</RequestId></Error>"));
     match is_unmet(&document) {
@@ -106,13 +108,13 @@ fn with_id(document: &str, id: &str) -> String {
     }
 }
 
-/// Entity tags have quotes everywhere but among attributes.
+/// Unquotes the entity tag. `GetObjectAttributes` is the only response that omits the quotes.
 fn without_quotes(document: &str) -> String {
     let document = document.replace("<ETag>\"", "<ETag>");
     document.replace("\"</ETag>", "</ETag>")
 }
 
-/// Also in the address to which a browser is sent that has uploaded something.
+/// Quotes the entity tag in the redirect URL of a form upload.
 fn quote_tag(headers: &mut HeaderMap) {
     let address = headers.get(header::LOCATION);
     let quoted = address.and_then(|address| {

@@ -1,4 +1,4 @@
-//! Rules of a bucket for web pages of others: answers browsers that ask before they send a request, and marks answers that a page may read.
+//! Bucket CORS rules: handles preflight requests and adds CORS headers to responses.
 
 use std::sync::Arc;
 
@@ -22,20 +22,20 @@ const THROTTLED_RULES_BYTES_MIN: usize = 4 * 1024;
 /// Request headers that determine the CORS headers of a response.
 const VARY: &str = "Origin, Access-Control-Request-Headers, Access-Control-Request-Method";
 
-/// What a page wants to do.
+/// The parts of a cross-origin request that CORS rules match against.
 struct Wanted<'a> {
     origin: &'a str,
     method: &'a str,
-    /// The headers that its request will have.
+    /// Names of the headers that the actual request will send.
     headers: Vec<&'a str>,
 }
 
-/// Whether a text is like a pattern, in which a `*` stands for anything.
+/// Returns whether `text` matches `pattern`, in which one `*` matches any string.
 fn fits(pattern: &str, text: &str) -> bool {
     match pattern.split_once('*') {
         None => pattern == text,
         Some((begin, end)) => {
-            // `>=`: the star may stand for nothing, and no letter counts twice.
+            // The wildcard may be empty, but the prefix and suffix must not overlap.
             text.len() >= begin.len() + end.len() && text.starts_with(begin) && text.ends_with(end)
         }
     }
@@ -65,7 +65,7 @@ fn add(headers: &mut HeaderMap, name: header::HeaderName, value: &str) {
     }
 }
 
-/// What a browser is told of a rule.
+/// Adds the CORS response headers for a matching rule.
 fn tell(rule: &CORSRule, wanted: &Wanted<'_>, headers: &mut HeaderMap) {
     let is_for_all = rule.allowed_origins.iter().any(|origin| origin == "*");
     let origin = if is_for_all { "*" } else { wanted.origin };
@@ -93,8 +93,8 @@ impl Call {
         header_text(&self.head.headers, name)
     }
 
-    /// The bucket that the request names, whether or not whoever asks may use it: browsers ask in nobody's name. A signed address says whose
-    /// bucket it means.
+    /// Returns the request's bucket without checking access, because preflight requests carry no
+    /// credentials. For a presigned URL, the access key determines the tenant.
     fn named_bucket(&self) -> Option<Arc<Bucket>> {
         let namespaces = &self.api.region.context().namespaces;
         let read = |name: &Namespace| namespaces.read(name, |known| known.bucket.clone());
@@ -124,10 +124,10 @@ impl Call {
     }
 }
 
-/// Answers a browser that asks whether it may send a request.
+/// Handles a CORS preflight request.
 ///
 /// # Errors
-/// 403 where no rule allows it.
+/// 400 if the request is malformed, or 403 if no rule allows it.
 pub(super) async fn preflight(call: &Call) -> Result<Response<Body>, S3Error> {
     let origin = call.said(header::ORIGIN);
     let method = call.said(header::ACCESS_CONTROL_REQUEST_METHOD);
@@ -170,7 +170,7 @@ pub(super) async fn preflight(call: &Call) -> Result<Response<Body>, S3Error> {
     Ok(response)
 }
 
-/// Lets a page read the answer to its request, if a rule says so.
+/// Adds CORS headers to a response if a bucket rule matches the request.
 pub(super) async fn allow(call: &Call, response: &mut Response<Body>) {
     // A cache must not serve a response without CORS headers to an origin that a rule allows.
     let has_rules = |bucket: Arc<Bucket>| bucket.documents.contains_key("cors");
@@ -180,7 +180,7 @@ pub(super) async fn allow(call: &Call, response: &mut Response<Body>) {
             .headers_mut()
             .insert(header::VARY, HeaderValue::from_static(VARY));
     }
-    // Most requests come from no page.
+    // Most requests have no `Origin`.
     let Some(origin) = call
         .said(header::ORIGIN)
         .filter(|_| call.head.method != Method::OPTIONS)
@@ -190,7 +190,8 @@ pub(super) async fn allow(call: &Call, response: &mut Response<Body>) {
     let named = call.said(header::ACCESS_CONTROL_REQUEST_METHOD);
     let wanted = Wanted {
         origin,
-        // As with S3: browsers name one only when they ask first, but other clients do so at once.
+        // As in S3, honor `Access-Control-Request-Method` here too. Browsers send it only in
+        // preflight requests, but other clients send it with the actual request.
         method: named.unwrap_or(call.head.method.as_str()),
         headers: Vec::new(),
     };

@@ -1,5 +1,5 @@
-//! What else is said of a bucket: tags, rules for web pages, policy and lifecycle. All of it is stored as the documents of the protocol, by the
-//! names below. Access control lists are in `acl`.
+//! Bucket configuration: tags, CORS, policy and lifecycle. Each is stored as a named document in
+//! its S3 wire format. ACLs are in `acl`.
 
 use std::collections::BTreeMap;
 
@@ -19,13 +19,13 @@ use crate::api::s3::{acl, lifecycle, tags};
 use crate::model::policy::Policy;
 use crate::model::{bucket, limits};
 
-/// The name of the document that says how large objects must be to change their storage class. None does, but Terraform waits until it is told what
-/// it has set.
+/// Name of the document that stores the minimum object size for storage class transitions. Objects
+/// never transition, but Terraform polls until it reads back the value that it set.
 const TRANSITION_SIZE: &str = "transition_size";
 /// Stored documents above this size are parsed only after other tasks have run.
 const THROTTLED_BYTES_MIN: usize = 4096;
 
-/// What is said of a bucket, by the name that it is stored under.
+/// A kind of bucket configuration document.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Document {
     Cors,
@@ -61,7 +61,7 @@ impl Document {
     }
 }
 
-/// Reads what is stored as XML.
+/// Parses a stored XML document.
 pub(super) fn parsed<T>(text: &str) -> Result<T, S3Error>
 where
     T: for<'xml> Deserialize<'xml>,
@@ -86,7 +86,7 @@ impl Call {
         self.set_documents(&bucket, documents).await
     }
 
-    /// Takes away what is said, if anything is.
+    /// Deletes a configuration document, if it exists.
     pub(super) async fn remove<T: Default>(&self, document: Document) -> S3Result<S3Response<T>> {
         self.set_document(document, None).await?;
         Ok(S3Response::new(T::default()))
@@ -124,7 +124,7 @@ pub(super) async fn set_cors<T: Default>(
         return Err(error(S3ErrorCode::InvalidRequest, detail));
     }
     let text = written(&configuration)?;
-    // `>`: what is exactly as large is taken.
+    // The limit is inclusive.
     if text.len() > limits::S3_CORS_BYTES_MAX {
         let detail = "the CORS configuration is larger than the limit of 64 KiB";
         return Err(error(S3ErrorCode::EntityTooLarge, detail));
@@ -154,7 +154,7 @@ pub(super) async fn set_lifecycle(
         )
     };
     let mut configuration = input.lifecycle_configuration.ok_or_else(missing)?;
-    // `>`: exactly so many are taken.
+    // The limit is inclusive.
     if configuration.rules.len() > limits::S3_LIFECYCLE_RULES_MAX {
         let detail = "the number of lifecycle rules must not exceed the allowed limit of 1000 rules";
         return Err(error(S3ErrorCode::InvalidRequest, detail));
@@ -245,7 +245,8 @@ pub(super) async fn set_policy<T: Default>(call: &Call, policy: String) -> S3Res
     Ok(S3Response::new(T::default()))
 }
 
-/// Whether everybody may do something with the bucket, by its policy or its list. One without them is not public.
+/// Reports whether the bucket's policy or ACL grants public access. A bucket with neither is
+/// private.
 pub(super) async fn policy_status(call: &Call) -> S3Result<S3Response<GetBucketPolicyStatusOutput>> {
     let bucket = call.bucket().await?;
     let policy = call.api.region.context().namespaces.policy(&bucket.name);
@@ -257,7 +258,7 @@ pub(super) async fn policy_status(call: &Call) -> S3Result<S3Response<GetBucketP
     }))
 }
 
-/// Nothing of a bucket is encrypted by the store, and so it says.
+/// Returns the `GetBucketEncryption` error. Atoll does not implement server-side encryption.
 pub(super) fn no_encryption() -> S3Error {
     other(
         "ServerSideEncryptionConfigurationNotFoundError",

@@ -1,4 +1,4 @@
-//! What clients of S3 are told of errors: the one place that maps those of a region, and of what all protocols share, to S3's codes.
+//! Maps region errors and protocol-independent problems to S3 error codes.
 
 use axum::body::Body;
 use axum::http::{HeaderMap, HeaderValue, Response, StatusCode, header};
@@ -9,12 +9,12 @@ use crate::api::redact::internal_details;
 use crate::context::errors::RegionError;
 use crate::model::ids::NameError;
 
-/// An error that says what happened, to what, and what to do.
+/// Creates an S3 error. `detail` should state what failed, on which resource, and what to do next.
 pub(super) fn error(code: S3ErrorCode, detail: impl Into<String>) -> S3Error {
     S3Error::with_message(code, detail.into())
 }
 
-/// The same with a code that the library does not know.
+/// Creates an S3 error with a code that s3s does not define.
 pub(super) fn other(code: &str, status: StatusCode, detail: impl Into<String>) -> S3Error {
     let code = S3ErrorCode::from_bytes(code.as_bytes()).unwrap_or(S3ErrorCode::InvalidRequest);
     let mut error = error(code, detail);
@@ -22,7 +22,7 @@ pub(super) fn other(code: &str, status: StatusCode, detail: impl Into<String>) -
     error
 }
 
-/// The client may come again, after so many seconds.
+/// Creates a retryable error with a `Retry-After` header.
 fn later(code: S3ErrorCode, detail: String, seconds: u64) -> S3Error {
     let mut error = error(code, detail);
     let mut headers = HeaderMap::new();
@@ -31,11 +31,11 @@ fn later(code: S3ErrorCode, detail: String, seconds: u64) -> S3Error {
     error
 }
 
-/// What a region has answered.
+/// Converts a region error to an S3 error.
 pub(super) fn of_region(failed: RegionError) -> S3Error {
     match failed {
         RegionError::Invalid(detail) => error(S3ErrorCode::InvalidRequest, detail),
-        // Of all that S3 can name regions say so of buckets alone.
+        // For S3 requests, the region returns `NotFound` only for buckets.
         RegionError::NotFound(detail) => error(S3ErrorCode::NoSuchBucket, detail),
         RegionError::Conflict(detail) => error(S3ErrorCode::OperationAborted, detail),
         RegionError::Overloaded(detail) => later(S3ErrorCode::SlowDown, detail, 1),
@@ -65,7 +65,7 @@ pub(super) fn of_region(failed: RegionError) -> S3Error {
     }
 }
 
-/// What parts have found that all protocols share.
+/// Converts a problem from the shared HTTP layer to an S3 error.
 pub(super) fn of_problem(problem: &Problem) -> S3Error {
     let detail = problem.detail();
     let code = match problem.code() {
@@ -100,7 +100,7 @@ pub(super) fn payload_hash_mismatch() -> S3Error {
     other("XAmzContentSHA256Mismatch", StatusCode::BAD_REQUEST, detail)
 }
 
-/// The name of a bucket or object that is none.
+/// Converts an invalid bucket name or object key to an S3 error.
 pub(super) fn of_name(failed: &NameError) -> S3Error {
     let code = match failed {
         NameError::KeyLength { len: 0, .. } => S3ErrorCode::InvalidRequest,
@@ -110,12 +110,13 @@ pub(super) fn of_name(failed: &NameError) -> S3Error {
     error(code, failed.to_string())
 }
 
-/// Amazon has no quotas. Ceph calls it so, and clients do not try again.
+/// Creates a quota error. AWS has no equivalent, so this uses Ceph's code, which clients do not
+/// retry.
 fn quota_used_up(detail: impl Into<String>) -> S3Error {
     other("QuotaExceeded", StatusCode::FORBIDDEN, detail)
 }
 
-/// What happened is in the log.
+/// Creates a generic internal error. The cause belongs in the node's log.
 pub(super) fn internal() -> S3Error {
     error(
         S3ErrorCode::InternalError,
@@ -123,12 +124,12 @@ pub(super) fn internal() -> S3Error {
     )
 }
 
-/// What S3 has and Atoll does not.
+/// Creates the error for an S3 feature that Atoll does not support.
 pub(super) fn not_implemented(detail: impl Into<String>) -> S3Error {
     error(S3ErrorCode::NotImplemented, detail)
 }
 
-/// The answer that tells of an error.
+/// Serializes an error as an HTTP response.
 pub(super) fn response(error: S3Error) -> Response<Body> {
     let made = error.to_http_response().map(|response| response.map(Body::new));
     made.unwrap_or_else(|error| {

@@ -1,8 +1,11 @@
-//! Objects that browsers send in forms. The library makes a PUT of them, whose headers are fields of the form; what it does not do with fields
-//! is done here, before it gets the form.
+//! Browser-based uploads (`PostObject`).
 //!
-//! Both read the fields, and the library alone decides whether they are as the policy of the form says. So it gets them written anew: what it did
-//! not find as it is found here would have been checked by nobody.
+//! s3s converts a form into a PUT whose headers are the form fields. This module preprocesses the
+//! form and handles the fields that s3s ignores.
+//!
+//! Both parse the fields, but only s3s checks them against the POST policy. s3s therefore receives
+//! a canonical re-encoding, because a field that the two parsers read differently would bypass the
+//! policy.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -27,10 +30,11 @@ use crate::context::admissions::Admission;
 use crate::model::access::Principal;
 use crate::model::limits;
 
-/// What stands for the name of the file, in any field.
+/// Placeholder that is replaced with the file name in every field.
 const FILE_NAME: &str = "${filename}";
 
-/// Whether the library takes a request for one: it reads the kind in any case.
+/// Returns whether s3s treats the request as a form. Like s3s, matches the media type
+/// case-insensitively.
 pub(super) fn is_form(head: &Parts) -> bool {
     const KIND: &[u8] = b"multipart/form-data";
     let content_type = head.headers.get(header::CONTENT_TYPE);
@@ -38,8 +42,9 @@ pub(super) fn is_form(head: &Parts) -> bool {
     head.method == Method::POST && kind.is_some_and(|kind| kind.eq_ignore_ascii_case(KIND))
 }
 
-/// Refuses what stands in no head of a form: that is signed by its fields alone, and sent as it is. All else that is signed ends sooner than a form,
-/// and must not pass for one.
+/// Rejects header signatures, query signatures and chunked encoding on a form, which is signed only
+/// by its fields. Other signatures expire sooner than a form's, so such requests must not be
+/// treated as forms.
 fn check_head(head: &Parts) -> Result<(), S3Error> {
     let headers = [
         "authorization",
@@ -179,7 +184,7 @@ impl FormFields {
         }
         let is_header = |name: &HeaderName| match name.as_str() {
             "content-md5" | "if-match" | "if-none-match" => true,
-            // s3s passes these on, and they may contain any text.
+            // s3s forwards these fields itself, and they may contain any text.
             other if other == "x-amz-tagging" || other.starts_with("x-amz-meta-") => false,
             other => other.starts_with("x-amz-") || KEPT.contains(name),
         };
@@ -203,22 +208,23 @@ impl FormFields {
     }
 }
 
-/// The fields of a form.
+/// The parsed fields that precede a form's file.
 struct Fields<'a> {
-    /// The line between them.
+    /// The multipart boundary line.
     boundary: &'a str,
-    /// With names in small letters.
+    /// Field names, in lowercase, and their values.
     values: Vec<(String, &'a str)>,
     file_name: &'a str,
-    /// The bytes that come before those of the file.
+    /// Offset at which the file content starts.
     len: usize,
 }
 
 impl<'a> Fields<'a> {
-    /// None of what the library does not take.
+    /// Parses the start of a form. Returns `None` if the fields are incomplete or s3s would reject
+    /// them.
     fn of(form: &'a [u8]) -> Option<Self> {
         let text = &form[..form.len().min(limits::S3_FORM_FIELDS_BYTES_MAX)];
-        // It may end in the midst of the file, which need not be text.
+        // The buffer may extend into the file, which can be binary.
         let text = text.utf8_chunks().next()?.valid();
         let first = text.strip_prefix("\r\n").unwrap_or(text).split("\r\n").next()?;
         let delimiter = format!("\r\n{first}\r\n");
@@ -241,7 +247,7 @@ impl<'a> Fields<'a> {
         None
     }
 
-    /// Of several the last counts.
+    /// Returns the last value of a field.
     fn value(&self, name: &str) -> Option<&'a str> {
         let mut values = self.values.iter().rev();
         values.find(|(known, _)| known == name).map(|(_, value)| *value)
@@ -257,26 +263,27 @@ impl<'a> Fields<'a> {
             return Err(error(S3ErrorCode::InvalidArgument, detail));
         }
         if self.value("policy").is_some_and(is_wrongly_dated) {
-            // The library begins so, too: `corrections` takes all else for something that the policy does not allow.
+            // Use the same prefix as s3s. `corrections` treats any other message as a policy
+            // violation.
             let detail = "failed to parse the policy: expiration must be a time such as 2030-12-31T12:00:00Z";
             return Err(error(S3ErrorCode::InvalidPolicyDocument, detail));
         }
         let values = self.values.iter();
         let uses: usize = values.map(|(_, value)| value.matches(FILE_NAME).count()).sum();
-        // `>`: what is exactly as large is taken.
+        // The limit is inclusive.
         if self.len + uses * self.file_name.len() > limits::S3_FORM_FIELDS_BYTES_MAX {
             let detail = "the fields before the file are too large after substituting the file name";
             return Err(error(S3ErrorCode::MaxPostPreDataLengthExceededError, detail));
         }
         let values = self.values.iter();
         let values = values.map(|(name, value)| (name.clone(), value.replace(FILE_NAME, self.file_name)));
-        // It is read once.
+        // A form is parsed only once, so the cell is empty.
         let _ = call.form.set(FormFields(values.collect()));
         self.written().ok_or_else(malformed)
     }
 
-    /// All that comes before the bytes of the file, with its name in it, so that nobody can read it in two ways. None where that name would end a
-    /// field.
+    /// Encodes everything before the file content unambiguously, with the file name substituted.
+    /// Returns `None` if the substitution would inject a boundary.
     fn written(&self) -> Option<String> {
         let boundary = self.boundary;
         let (head, delimiter) = (
@@ -293,7 +300,8 @@ impl<'a> Fields<'a> {
     }
 }
 
-/// Whether a policy ends at a time that S3 cannot read. The library takes a space for the `T`, and refuses what is no policy at all.
+/// Returns whether a policy's expiration has a format that S3 rejects. s3s accepts a space in place
+/// of the `T`, but rejects otherwise malformed policies itself.
 fn is_wrongly_dated(policy: &str) -> bool {
     let policy = STANDARD.decode(policy).unwrap_or_default();
     let policy: Value = serde_json::from_slice(&policy).unwrap_or_default();
@@ -301,9 +309,9 @@ fn is_wrongly_dated(policy: &str) -> bool {
     until.is_some_and(|until| !until.contains('T'))
 }
 
-/// What the head of a part calls it, and its file without folders.
+/// Returns the field name and the file's base name from a part's headers.
 fn names(head: &str) -> Option<(&str, &str)> {
-    // Of several the last counts.
+    // If the header is repeated, the last one wins.
     let described = head.rsplit("\r\n").find_map(|line| {
         let (name, value) = line.split_once(':')?;
         let is_it = name.eq_ignore_ascii_case("content-disposition");
@@ -334,10 +342,11 @@ fn next_parameter(text: &str) -> Option<(&str, &str, &str)> {
     Some((name.trim(), value, rest))
 }
 
-/// The tags that an object is to have: those of a form are a document, and not as in the header of a PUT.
+/// Returns the tags for a new object, from a form's XML `tagging` field or else from the tagging
+/// header.
 ///
 /// # Errors
-/// 400.
+/// 400 if the tags are invalid.
 pub(super) fn object_tags(call: &Call, in_header: Option<&str>) -> Result<Vec<(String, String)>, S3Error> {
     let Some(text) = call.form.get().and_then(|form| form.get("tagging")) else {
         return tags::in_header(in_header);

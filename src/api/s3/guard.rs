@@ -1,6 +1,8 @@
-//! What is refused before the library sees a request, since it would take it: signatures of the second version, signatures that do not cover
-//! what changes the meaning of a request, and two of them at once. Forms may be signed by the second version, as some clients do unless they are
-//! told otherwise: there both cover the same.
+//! Rejects unsafe requests that s3s would accept: Signature Version 2, signatures that omit
+//! significant headers, and multiple signatures.
+//!
+//! Forms may use Signature Version 2, which is the default in some clients, because both versions
+//! cover the same form data.
 
 use std::borrow::Cow;
 
@@ -16,18 +18,20 @@ use crate::api::s3::errors::{error, not_implemented};
 use crate::api::s3::headers::{format_time, header_text, with_two_digits};
 use crate::model::limits;
 
-/// How a signature of the fourth version begins. With the space: the library takes any name, which could hold what is looked for behind it.
+/// Prefix of a Signature Version 4 `Authorization` header. The trailing space matters: s3s accepts
+/// any algorithm name, which could contain a decoy `SignedHeaders`.
 const ALGORITHM: &str = "AWS4-HMAC-SHA256 ";
-/// How long a signed address may be good, as S3 has it: a week.
+/// Maximum lifetime of a presigned URL: one week, as in S3.
 pub(super) const PRESIGNED_SECONDS_MAX: u32 = 7 * 24 * 60 * 60;
-/// Says only what the body is, which is checked against it.
+/// Header with the payload hash. It only describes the body, which is verified against it.
 pub(super) const HASH_HEADER: &str = "x-amz-content-sha256";
-/// Says when a request was signed.
+/// Header with the signing time.
 pub(super) const DATE_HEADER: &str = "x-amz-date";
-/// Has the token of a temporary key. The field of a form is called so, too.
+/// Header or form field with the session token of temporary credentials.
 pub(super) const TOKEN_HEADER: &str = "x-amz-security-token";
 
-/// What a signed address says of its signature and of the framing of a body: these are no headers.
+/// Presigned URL parameters that describe the signature or body framing, and are not converted to
+/// headers.
 const NO_HEADERS: [&str; 10] = [
     "x-amz-algorithm",
     HASH_HEADER,
@@ -63,11 +67,12 @@ fn headers_in_query(parts: &Parts) -> Vec<(String, String)> {
     are_headers.collect()
 }
 
-/// Makes headers of them. Another one of the same name goes: it need not be signed.
+/// Converts `x-amz-*` parameters of a presigned URL to headers. Replaces any header of the same
+/// name, which may be unsigned.
 pub(super) fn take_headers(parts: &mut Parts) {
     for (name, value) in headers_in_query(parts) {
         let Ok(name) = HeaderName::from_bytes(name.as_bytes()) else {
-            continue; // `check` refuses it.
+            continue; // `check` rejects the request.
         };
         parts.headers.remove(&name);
         if let Ok(value) = HeaderValue::from_bytes(value.as_bytes()) {
@@ -76,7 +81,8 @@ pub(super) fn take_headers(parts: &mut Parts) {
     }
 }
 
-/// What a signed address says is signed, with what it has of headers itself.
+/// Returns the headers covered by a presigned URL: `X-Amz-SignedHeaders` plus the headers in its
+/// query.
 fn signed_by_address(parts: &Parts) -> Result<String, S3Error> {
     let mut signed = parameter(parts, "X-Amz-SignedHeaders")
         .unwrap_or_default()
@@ -93,7 +99,7 @@ fn signed_by_address(parts: &Parts) -> Result<String, S3Error> {
     Ok(signed)
 }
 
-/// A parameter of the query, decoded.
+/// Returns the decoded value of a query parameter.
 pub(super) fn parameter<'a>(parts: &'a Parts, wanted: &str) -> Option<Cow<'a, str>> {
     let query = parts.uri.query().unwrap_or_default();
     let mut pairs = query
@@ -103,7 +109,7 @@ pub(super) fn parameter<'a>(parts: &'a Parts, wanted: &str) -> Option<Cow<'a, st
     Some(decoded(value))
 }
 
-/// As forms are encoded.
+/// Decodes form encoding, in which `+` is a space.
 pub(super) fn decoded(text: &str) -> Cow<'_, str> {
     if !text.contains(['+', '%']) {
         return Cow::Borrowed(text);
@@ -112,10 +118,10 @@ pub(super) fn decoded(text: &str) -> Cow<'_, str> {
     Cow::Owned(percent_decode_str(&spaced).decode_utf8_lossy().into_owned())
 }
 
-/// Refuses what no client of today sends.
+/// Rejects obsolete, ambiguous and incompletely signed requests.
 ///
 /// # Errors
-/// 400, and 403 where something is not signed that must be.
+/// 403 if a header that must be signed is not, and 400 otherwise.
 pub(super) fn check(parts: &Parts) -> Result<(), S3Error> {
     let mut parameters = parts.uri.query().unwrap_or_default().split('&');
     if parameters.nth(limits::S3_PARAMETERS_MAX).is_some() {
@@ -152,8 +158,9 @@ pub(super) fn check(parts: &Parts) -> Result<(), S3Error> {
     check_signed(&parts.headers, signed.as_deref().unwrap_or_default())
 }
 
-/// Refuses headers that the library passes over when it looks for signatures, forms and chunks, since they are no UTF-8. It would take the next one of
-/// the same name: a form would then be read for which nobody has made room.
+/// Rejects non-UTF-8 values in the headers that identify signatures, forms and chunked bodies. s3s
+/// would skip to the next header of the same name, and could then buffer a form that bypasses
+/// admission control.
 fn check_letters(headers: &HeaderMap) -> Result<(), S3Error> {
     let unread = headers.iter().find(|(name, value)| {
         let is_asked_for = matches!(name.as_str(), "content-type" | "content-disposition")
@@ -218,7 +225,8 @@ pub(super) fn check_subresource(operation: &str, parts: &Parts) -> Result<(), S3
     }
 }
 
-/// Anybody can write such an address, and must not say in it as what an object is shown: it may be a page that a stranger has uploaded.
+/// Rejects `response-*` overrides on unsigned requests. Anyone can craft such a URL, and could use
+/// it to serve an untrusted upload as a web page.
 fn check_unsigned(parts: &Parts) -> Result<(), S3Error> {
     let query = parts.uri.query().unwrap_or_default();
     let mut names = query.split('&').filter_map(|pair| pair.split('=').next());
@@ -265,7 +273,7 @@ fn check_header_list(signed: &str) -> Result<(), S3Error> {
 
 fn check_expiry(parts: &Parts) -> Result<(), S3Error> {
     let seconds = parameter(parts, "X-Amz-Expires").and_then(|seconds| seconds.parse().ok());
-    // `<=`: a whole week is allowed.
+    // The limit is inclusive.
     if seconds.is_some_and(|seconds: u32| seconds <= PRESIGNED_SECONDS_MAX) {
         return Ok(());
     }
@@ -273,9 +281,11 @@ fn check_expiry(parts: &Parts) -> Result<(), S3Error> {
     Err(error(S3ErrorCode::AuthorizationQueryParametersError, detail))
 }
 
-/// Whoever has got a signed address, or sees a request pass, must not add to it what reads or writes something else.
+/// Requires `Host` and `x-amz-*` headers to be signed. Otherwise the holder of a presigned URL, or
+/// an eavesdropper, could add headers that read or write other data.
 fn check_signed(headers: &HeaderMap, signed: &str) -> Result<(), S3Error> {
-    // In small letters alone: the library leaves out of the signature what it does not find, and looks for nothing else.
+    // Compare case-sensitively. s3s finds only lowercase names, and omits any other name from the
+    // signature.
     let is_signed = |name: &str| signed.split(';').any(|signed| signed == name);
     let names = headers.keys().map(|name| name.as_str());
     let must_be = |name: &&str| *name == "host" || (name.starts_with("x-amz-") && *name != HASH_HEADER);
@@ -287,12 +297,13 @@ fn check_signed(headers: &HeaderMap, signed: &str) -> Result<(), S3Error> {
     })
 }
 
-/// When a request was signed, as the library looks for it, if the client says so only in `Date`.
+/// Derives `x-amz-date`, which s3s requires, for a signed request that has only `Date`.
 pub(super) fn signing_time(headers: &HeaderMap) -> Option<HeaderValue> {
     if headers.contains_key(DATE_HEADER) || !headers.contains_key(header::AUTHORIZATION) {
         return None;
     }
-    // `Tue, 22 Dec 2026 07:45:00 GMT`. Some write `-0000` for the zone; in any other the signature does not fit.
+    // The format is `Tue, 22 Dec 2026 07:45:00 GMT`. Some clients write the zone as `-0000`. Any
+    // other offset fails signature verification.
     let date = with_two_digits(header_text(headers, header::DATE)?);
     let date = date.get(..25)?;
     let date = Timestamp::parse(TimestampFormat::HttpDate, &format!("{date} GMT")).ok()?;
@@ -300,10 +311,11 @@ pub(super) fn signing_time(headers: &HeaderMap) -> Option<HeaderValue> {
     HeaderValue::from_str(&format!("{}Z", text.get(..15)?)).ok()
 }
 
-/// Refuses what would be ignored, and must not be: nobody may believe that something is encrypted or locked that is not.
+/// Rejects headers for unsupported features. Ignoring them would let a client assume that its data
+/// is encrypted or locked.
 ///
 /// # Errors
-/// 501.
+/// 501 for an unsupported feature.
 pub(super) fn check_features(headers: &HeaderMap) -> Result<(), S3Error> {
     const MISSING: [&str; 5] = [
         "x-amz-server-side-encryption",
@@ -312,7 +324,7 @@ pub(super) fn check_features(headers: &HeaderMap) -> Result<(), S3Error> {
         "x-amz-bucket-object-lock-enabled",
         "x-amz-write-offset-bytes",
     ];
-    // Some clients say what they do not want.
+    // Some clients explicitly disable a feature.
     let wanted = headers.iter().filter(|(name, value)| {
         !(name.as_str().ends_with("-enabled") && value.as_bytes().eq_ignore_ascii_case(b"false"))
     });
@@ -325,10 +337,10 @@ pub(super) fn check_features(headers: &HeaderMap) -> Result<(), S3Error> {
     check_storage_class(header_text(headers, "x-amz-storage-class"))
 }
 
-/// There is one storage class. Whoever wants less redundancy gets more.
+/// Accepts `STANDARD`, the only storage class, and treats `REDUCED_REDUNDANCY` the same.
 ///
 /// # Errors
-/// 501 for all others.
+/// 501 for any other class.
 fn check_storage_class(class: Option<&str>) -> Result<(), S3Error> {
     match class {
         None | Some(StorageClass::STANDARD | StorageClass::REDUCED_REDUNDANCY) => Ok(()),
@@ -344,7 +356,7 @@ mod tests {
 
     use super::*;
 
-    /// The code that a request is refused with; empty where it is not.
+    /// Returns the error code for a request, or an empty string if it is accepted.
     fn refused(target: &str, headers: &[(&str, &str)]) -> String {
         let mut request = Request::builder().uri(target).header("host", "a");
         for (name, value) in headers {

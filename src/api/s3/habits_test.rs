@@ -1,4 +1,4 @@
-//! What clients write in ways of their own: each test is one that other stores have not understood.
+//! Tests of S3 client quirks that other object stores have mishandled.
 
 use std::time::SystemTime;
 
@@ -9,7 +9,7 @@ use crate::api::s3::headers::http_date;
 use crate::auth::{STRANGER_ID, STRANGER_SECRET};
 use crate::model::limits;
 
-/// SHA-256 of `hello`, and of nothing.
+/// SHA-256 hashes of `hello` and of an empty body.
 const HASHES: [&str; 2] = [
     "2cf24dba5fb0a30e26e83b2ac5b9e29e1b161e5c1fa7425e73043362938b9824",
     "e3b0c44298fc1c149afbf4c8996fb92427ae41e4649b934ca495991b7852b855",
@@ -74,7 +74,7 @@ async fn names_in_a_document_may_have_spaces_and_letters_as_numbers() {
     assert_eq!(texts(&deleted, "Key"), ["😀", " ", "a&amp;b"]);
     assert_eq!(texts(&client.call("GET /photos").await, "Key"), ["a"]);
 
-    // Each of them takes five letters outside of CDATA.
+    // Each `&` expands to five bytes when escaped outside CDATA.
     let name = "&".repeat(limits::S3_DOCUMENT_BYTES_MAX / 5);
     let list = format!("<Delete><Object><Key><![CDATA[{name}]]></Key></Object></Delete>");
     let long = client.send("POST /photos?delete", &[], list).await;

@@ -1,4 +1,5 @@
-//! Headers and times as text, and what an object keeps of the headers of a request.
+//! Helpers for header values and dates, and selection of the request headers that are stored with
+//! an object.
 
 use std::borrow::Cow;
 
@@ -11,12 +12,13 @@ use crate::api::s3::errors::error;
 use crate::model::hlc::WallTime;
 use crate::model::limits;
 
-/// A header of a request; none where it is absent, or no text.
+/// Returns a header as a string, or `None` if it is absent or not visible ASCII.
 pub(super) fn header_text(headers: &HeaderMap, name: impl AsHeaderName) -> Option<&str> {
     headers.get(name)?.to_str().ok()
 }
 
-/// What is to be copied; none where the header cannot be read. As in forms `+` stands for a space, which the library does not know.
+/// Parses `x-amz-copy-source`, or returns `None` if it is missing or invalid. Unlike s3s, decodes
+/// `+` as a space.
 pub(super) fn copy_source(headers: &HeaderMap) -> Option<CopySource> {
     let named = header_text(headers, "x-amz-copy-source")?;
     CopySource::parse(&named.replace('+', "%20")).ok()
@@ -28,12 +30,12 @@ pub(super) fn format_time(at: &Timestamp, format: TimestampFormat) -> Option<Str
     String::from_utf8(text).ok()
 }
 
-/// A time as headers have it.
+/// Formats a timestamp as an HTTP date.
 pub(super) fn http_date(at: &Timestamp) -> Option<String> {
     format_time(at, TimestampFormat::HttpDate)
 }
 
-/// A date with two digits for its day, as the library wants it. Java writes one before the tenth.
+/// Pads the day of a date to two digits, as s3s requires. Java clients send single-digit days.
 pub(super) fn with_two_digits(date: &str) -> Cow<'_, str> {
     match date.split_once(", ") {
         Some((weekday, rest)) if rest.as_bytes().get(1) == Some(&b' ') => {
@@ -64,7 +66,7 @@ pub(super) fn parse_date(text: &str, now: WallTime) -> Option<Timestamp> {
     Timestamp::parse(TimestampFormat::HttpDate, &date).ok()
 }
 
-/// Makes one header of those that were sent several times, where that means the same. Signatures cover them so.
+/// Joins repeated list-valued headers with commas, which is also how signatures canonicalize them.
 pub(super) fn join_repeated(headers: &mut HeaderMap) {
     let is_joined = |name: &HeaderName| match name.as_str() {
         "cache-control" | "content-encoding" | "content-language" => true,
@@ -86,7 +88,7 @@ pub(super) fn join_repeated(headers: &mut HeaderMap) {
     }
 }
 
-/// Whether a header can be called so.
+/// Returns whether `name` is a valid header name.
 pub(super) fn is_header(name: &str) -> bool {
     HeaderName::from_bytes(name.as_bytes()).is_ok()
 }
@@ -94,7 +96,7 @@ pub(super) fn is_header(name: &str) -> bool {
 /// Name of the header with an object's website redirect.
 pub(super) const REDIRECT: &str = "x-amz-website-redirect-location";
 
-/// The headers that an object keeps, as the client gives them.
+/// Request headers that are stored with an object.
 pub(super) static KEPT: [HeaderName; 7] = [
     header::CACHE_CONTROL,
     header::CONTENT_DISPOSITION,
@@ -105,35 +107,35 @@ pub(super) static KEPT: [HeaderName; 7] = [
     HeaderName::from_static(REDIRECT),
 ];
 
-/// What an object keeps of the headers of a request.
+/// Extracts the request headers to store with an object.
 pub(super) fn kept_headers(headers: &HeaderMap) -> Vec<(String, String)> {
     let given = KEPT.iter().filter_map(|name| {
         let value = std::str::from_utf8(headers.get(name)?.as_bytes()).ok()?;
         Some((name.as_str().to_owned(), value.to_owned()))
     });
     let given = given.map(|(name, value)| match name == "content-encoding" {
-        // It says how the request is framed, not what the object is.
+        // `aws-chunked` describes the request framing, not the object.
         true => (name, without_framing(&value)),
         false => (name, value),
     });
     given.filter(|(_, value)| !value.is_empty()).collect()
 }
 
-/// All else stays as the client has written it, with its spaces.
+/// Removes `aws-chunked` from a list of encodings, and preserves the spacing of the rest.
 fn without_framing(encodings: &str) -> String {
     let encodings = encodings.split(',');
     let encodings = encodings.filter(|encoding| !encoding.trim().eq_ignore_ascii_case("aws-chunked"));
     encodings.collect::<Vec<_>>().join(",").trim().to_owned()
 }
 
-/// In one order, whatever that of the headers was.
+/// Validates user-defined metadata and sorts it by name.
 ///
 /// # Errors
-/// 400 for more than S3 takes, and for names that nobody could be told.
+/// 400 if the metadata exceeds the S3 size limit, or a name is not valid in a response header.
 pub(super) fn kept_metadata(metadata: Option<Metadata>) -> Result<Vec<(String, String)>, S3Error> {
     let mut metadata: Vec<(String, String)> = metadata.unwrap_or_default().into_iter().collect();
     metadata.sort();
-    // Forms can call them anything.
+    // Form fields can have arbitrary names.
     if let Some((name, _)) = metadata.iter().find(|(name, _)| !is_header(name)) {
         let detail = format!("invalid metadata name: x-amz-meta-{name} is not a valid header name");
         return Err(error(S3ErrorCode::InvalidArgument, detail));
@@ -142,7 +144,7 @@ pub(super) fn kept_metadata(metadata: Option<Metadata>) -> Result<Vec<(String, S
         .iter()
         .map(|(name, value)| name.len() + value.len())
         .sum();
-    // `>`: exactly as much is allowed.
+    // The limit is inclusive.
     if bytes > limits::S3_METADATA_BYTES_MAX {
         let detail = "your metadata headers exceed the maximum allowed metadata size of 2 KB";
         return Err(error(S3ErrorCode::MetadataTooLarge, detail));

@@ -1,5 +1,5 @@
-//! The lifecycle rules of a bucket, as S3 writes them. Whoever sets them and whoever carries them out read them in the same way, so what is taken
-//! is also done.
+//! Parses S3 bucket lifecycle rules. Validation and enforcement share this parser, so every
+//! accepted rule is also enforced.
 
 use percent_encoding::utf8_percent_encode;
 use s3s::dto::{
@@ -18,13 +18,14 @@ use crate::model::bucket;
 use crate::model::hlc::WallTime;
 use crate::model::lifecycle::{Expiration, OldVersions, Rule, end_of};
 
-/// As S3 has it.
+/// Maximum length of a rule ID, as in S3.
 const ID_CHARACTERS_MAX: usize = 255;
-/// Rules that are no longer are read for each object that is read or written: some twenty, in as many microseconds.
+/// Largest lifecycle document for which `x-amz-expiration` is computed. The document is parsed on
+/// every object read and write. This size holds about 20 rules, which take about 20 microseconds.
 const TOLD_BYTES_MAX: usize = 4096;
 const DAY_SECONDS: u64 = 24 * 60 * 60;
 
-/// Reads the rules that are switched on; none where they cannot be read.
+/// Parses the enabled rules of a lifecycle document, or returns `None` if it is invalid.
 pub(crate) fn rules(document: &str) -> Option<Vec<Rule>> {
     let stored: BucketLifecycleConfiguration = parsed(document).ok()?;
     let rules = stored.rules.into_iter();
@@ -32,14 +33,15 @@ pub(crate) fn rules(document: &str) -> Option<Vec<Rule>> {
     enabled.map(|rule| read(rule).ok()).collect()
 }
 
-/// What `x-amz-expiration` says of a current version with this key, size and tags; none where no rule ends it, or the rules are long.
+/// Returns the `x-amz-expiration` value for a current version with the given key, size and tags.
+/// Returns `None` if no rule expires it or the lifecycle document is too large.
 pub(super) fn told(
     bucket: &OpenBucket,
     object: (&str, u64, &[(String, String)]),
     written: WallTime,
 ) -> Option<String> {
     let document = bucket.settings.documents.get(bucket::LIFECYCLE)?;
-    // `<=`: exactly as much is read.
+    // The limit is inclusive.
     let document = Some(document).filter(|document| document.len() <= TOLD_BYTES_MAX)?;
     let rules = rules(document)?;
     let (end, rule) = end_of(&rules, object, written)?;
@@ -55,7 +57,8 @@ fn malformed(detail: &str) -> S3Error {
     error(S3ErrorCode::MalformedXML, detail)
 }
 
-/// Refuses a rule that says too little to be meant so: without a filter it would be about all objects.
+/// Rejects incomplete or ambiguous rules. For example, a rule without a filter would apply to all
+/// objects.
 fn check(rule: &LifecycleRule) -> Result<(), S3Error> {
     let is_known = [ExpirationStatus::ENABLED, ExpirationStatus::DISABLED].contains(&rule.status.as_str());
     if !is_known {
@@ -70,7 +73,7 @@ fn check(rule: &LifecycleRule) -> Result<(), S3Error> {
         && filter.and.is_some()
         && (filter.object_size_greater_than.is_some() || filter.object_size_less_than.is_some())
     {
-        // One of two would count, and the rule could end more than it says.
+        // Only one of two bounds would apply, so the rule could expire more objects than intended.
         return Err(malformed(
             "a Filter with And must specify object sizes inside And",
         ));
@@ -101,10 +104,10 @@ fn check(rule: &LifecycleRule) -> Result<(), S3Error> {
     Ok(())
 }
 
-/// What a rule says.
+/// Validates and converts an S3 lifecycle rule.
 ///
 /// # Errors
-/// 400 for what S3 does not take, and 501 for other storage classes.
+/// 400 for a rule that S3 would reject, or 501 for storage class transitions.
 pub(super) fn read(rule: LifecycleRule) -> Result<Rule, S3Error> {
     check(&rule)?;
     let id = rule.id.unwrap_or_default();
@@ -134,7 +137,8 @@ pub(super) fn read(rule: LifecycleRule) -> Result<Rule, S3Error> {
         let named = "'DaysAfterInitiation' for AbortIncompleteMultipartUpload";
         days(uploads.days_after_initiation, named)
     });
-    // Old rules have it outside of the filter, and some clients write an empty one there, too.
+    // Legacy rules put the prefix outside the filter, and some clients also send an empty prefix
+    // there.
     let prefixes = [rule.prefix, filter.prefix, and.prefix].into_iter().flatten();
     let mut prefixes = prefixes.filter(|prefix| !prefix.is_empty());
     let prefix = prefixes.next().unwrap_or_default();
@@ -154,14 +158,14 @@ pub(super) fn read(rule: LifecycleRule) -> Result<Rule, S3Error> {
     };
     let is_for_some = !rule.tags.is_empty() || rule.larger_than.is_some() || rule.smaller_than.is_some();
     if rule.upload_days.is_some() && is_for_some {
-        // It has neither before it is completed.
+        // An incomplete upload has no tags or size to match.
         let detail = "AbortIncompleteMultipartUpload cannot be specified with tags or object sizes";
         return Err(error(S3ErrorCode::InvalidRequest, detail));
     }
     Ok(rule)
 }
 
-/// At least one.
+/// Validates that a number of days is positive.
 fn days(days: Option<i32>, named: &str) -> Result<u32, S3Error> {
     let days = days.and_then(|days| u32::try_from(days).ok());
     let days = days.filter(|days| *days > 0);
@@ -180,14 +184,14 @@ fn old_versions(rule: &NoncurrentVersionExpiration) -> Result<OldVersions, S3Err
     let kept = usize::try_from(rule.newer_noncurrent_versions.unwrap_or(0));
     let kept = kept.map_err(|_| invalid("'NewerNoncurrentVersions' must not be negative"))?;
     let days = match rule.noncurrent_days {
-        // Their number alone counts.
+        // Expire by version count alone.
         None if kept > 0 => 0,
         given => days(given, "'NoncurrentDays' for NoncurrentVersionExpiration")?,
     };
     Ok(OldVersions { days, kept })
 }
 
-/// The moment of a date: S3 has whole days only.
+/// Converts a lifecycle date, which S3 requires to be at midnight UTC.
 fn midnight(date: &Timestamp) -> Result<WallTime, S3Error> {
     let text = format_time(date, TimestampFormat::EpochSeconds);
     let seconds = text.and_then(|text| text.parse().ok());

@@ -1,4 +1,4 @@
-//! Lifecycle rules: how they are read, and what becomes of objects and uploads.
+//! Tests of lifecycle rule parsing and of object and upload expiration.
 
 use std::time::Duration;
 
@@ -25,15 +25,15 @@ impl Client {
         assert!(set.status.is_success(), "{set:?}");
     }
 
-    /// Does what a node does each hour, so many days after its start.
+    /// Runs the hourly lifecycle pass as if `days` days had passed since the node started.
     async fn look_after(&self, days: u64) {
-        // When the clock of such a node begins.
+        // Initial time of the test clock.
         let begun = WallTime::from_millis(1_750_000_000_000);
         let now = begun.plus(Duration::from_secs(days * 24 * 60 * 60));
         self.objects().expire_all(rules, now).await;
     }
 
-    /// What stands in all elements of this name in a listing.
+    /// Returns the text of every element called `name` in a listing.
     async fn listed(&self, listing: &str, name: &str) -> Vec<String> {
         let listed = self.call(&format!("GET /photos?{listing}")).await.expect(200);
         texts(&listed, name).into_iter().map(str::to_owned).collect()
@@ -214,7 +214,7 @@ async fn a_hidden_object_goes_with_all_its_versions_in_the_end() {
     client.look_after(2).await;
     assert_eq!(client.call("GET /photos/k").await.status, 404);
     assert!(!client.listed("versions", "VersionId").await.is_empty());
-    // Old versions first, then the delete marker.
+    // The first pass removes noncurrent versions and the second removes the delete marker.
     for _ in 0..2 {
         client.look_after(2).await;
     }

@@ -1,6 +1,7 @@
-//! Lists what is in a bucket: objects, in the two ways that S3 has, and all versions of them.
+//! `ListObjects`, `ListObjectsV2` and `ListObjectVersions`.
 //!
-//! A page says where the next one begins: also where a client could tell by the last key, since what is behind that may have been left out.
+//! A truncated page always includes the next marker, even if a client could use the last key,
+//! because entries after that key may have been skipped.
 
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
@@ -25,7 +26,7 @@ use crate::model::object::ObjectSummary;
 
 const XMLNS: &str = "http://s3.amazonaws.com/doc/2006-03-01/";
 
-/// What stays as it is in names that are encoded for XML.
+/// Characters to percent-encode in names: everything except unreserved characters and `/`.
 pub(super) const PLAIN: &AsciiSet = &NON_ALPHANUMERIC
     .remove(b'-')
     .remove(b'_')
@@ -33,16 +34,18 @@ pub(super) const PLAIN: &AsciiSet = &NON_ALPHANUMERIC
     .remove(b'~')
     .remove(b'/');
 
-/// How names are shown.
+/// Encodes names in a listing according to `encoding-type`.
 #[derive(Clone, Copy)]
 pub(super) struct Names {
-    /// XML cannot have all characters that keys can.
+    /// Whether to percent-encode names. Keys can contain characters that XML does not allow.
     is_encoded: bool,
 }
 
 impl Names {
+    /// Creates an encoder for the requested encoding type.
+    ///
     /// # Errors
-    /// 400 for an encoding that there is not.
+    /// 400 if the encoding type is unknown.
     pub(super) fn new(encoding: Option<&EncodingType>) -> Result<Self, S3Error> {
         match encoding.map(EncodingType::as_str) {
             None | Some("") => Ok(Self { is_encoded: false }),
@@ -61,7 +64,7 @@ impl Names {
         }
     }
 
-    /// The same of what a request has said, or has not.
+    /// Encodes an optional name. An empty name is treated as absent.
     pub(super) fn said(self, name: Option<&str>) -> Option<String> {
         name.filter(|name| !name.is_empty()).map(|name| self.show(name))
     }
@@ -72,20 +75,20 @@ impl Names {
     }
 }
 
-/// Which page of a listing is wanted.
+/// Parameters for one page of a listing.
 pub(super) struct Page<'a> {
     pub(super) what: Listed,
     pub(super) prefix: Option<&'a str>,
     pub(super) delimiter: Option<&'a str>,
     pub(super) after: Option<ObjectPlace>,
-    /// At most so many entries.
+    /// Maximum number of entries.
     pub(super) limit: usize,
 }
 
-/// How many entries a page may have, of which a client wants so many.
+/// Returns the requested page size, capped at the server's limit.
 ///
 /// # Errors
-/// 400 for less than nothing.
+/// 400 if the size is negative.
 pub(super) fn limit(most: Option<i32>) -> Result<usize, S3Error> {
     let Some(most) = most else {
         return Ok(limits::OBJECT_LISTING_MAX);
@@ -99,7 +102,7 @@ pub(super) fn limit(most: Option<i32>) -> Result<usize, S3Error> {
         .min(limits::OBJECT_LISTING_MAX))
 }
 
-/// Reads a page.
+/// Fetches one page of a listing.
 pub(super) async fn read(call: &Call, bucket: &OpenBucket, page: Page<'_>) -> Result<ObjectPage, S3Error> {
     if page.limit == 0 {
         return Ok(ObjectPage::default());
@@ -123,7 +126,8 @@ pub(super) async fn read(call: &Call, bucket: &OpenBucket, page: Page<'_>) -> Re
     }
 }
 
-/// Where the next page of versions or uploads begins: with the id of the last one, also where that is the last of its key. Clients want both.
+/// Returns the marker for the next page of versions or uploads. Includes the last entry's ID even
+/// if its key has no more entries, because clients expect both markers.
 pub(super) fn next_place(page: &ObjectPage) -> Option<ObjectPlace> {
     let next = page.next.as_ref()?;
     let last = page.entries.last().map(|last| &last.place);
@@ -131,7 +135,7 @@ pub(super) fn next_place(page: &ObjectPage) -> Option<ObjectPlace> {
     Some(last.unwrap_or(next).clone())
 }
 
-/// A page of objects, as both ways show it.
+/// Response contents shared by `ListObjects` and `ListObjectsV2`.
 struct Shown {
     contents: Vec<Object>,
     common_prefixes: Vec<CommonPrefix>,
@@ -231,7 +235,7 @@ pub(super) async fn v2(call: &Call, input: ListObjectsV2Input) -> S3Result<S3Res
     }))
 }
 
-/// Where a page has ended, by its token.
+/// Decodes a continuation token to the name at which the previous page ended.
 fn place_of(token: &str) -> Result<String, S3Error> {
     let name = URL_SAFE_NO_PAD.decode(token).ok();
     let name = name
@@ -245,7 +249,7 @@ fn place_of(token: &str) -> Result<String, S3Error> {
     })
 }
 
-/// Behind a key, or behind one of its versions or uploads.
+/// Builds a cursor from a key marker and an optional version or upload ID marker.
 pub(super) fn place_behind(name: Option<&str>, id: Option<&str>) -> Option<ObjectPlace> {
     let name = name.filter(|name| !name.is_empty())?;
     Some(ObjectPlace {
@@ -297,7 +301,7 @@ pub(super) async fn versions(
 }
 
 /// Writes versions and delete markers as one sequence, by key and newest first. s3s would group
-/// them by element name, and clients rely on the order to tell which entry replaced which.
+/// them by element name, but clients rely on the order to reconstruct an object's history.
 fn write_versions(
     xml: &mut Serializer<&mut Vec<u8>>,
     page: ObjectPage,

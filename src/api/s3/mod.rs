@@ -1,13 +1,19 @@
-//! S3: objects in buckets, for whoever speaks the protocol of Amazon S3. The crate `s3s` reads requests, checks their signatures and writes
-//! answers; its types stay in this folder. What is around it is ours: `guard` refuses what it would take, `auth` and `access` say who may do
-//! what, `body` and `checksums` see to it that what is stored is what was sent.
+//! The S3-compatible API.
+//!
+//! The `s3s` crate parses requests, verifies signatures and serializes responses. Its types do not
+//! leave this module. `guard` rejects unsafe requests that s3s would accept, `auth` and `access`
+//! authenticate and authorize, and `body` and `checksums` verify data integrity.
 //!
 //! ```text
-//! answer ─> guard::check ─> the library ─> auth, access ─> operations ─> buckets, objects, reading, listing, copy, tags, multipart
+//! request ─> guard::check ─> s3s ─> auth, access ─> operations
+//! operations ─> buckets, objects, reading, listing, copy, tags, multipart
 //! ```
-//! What the library cannot read as it was signed it gets once more: see `rewriting`. Who asks for a temporary key is answered by `sts`.
 //!
-//! The library is given everything anew for each request, so that an operation finds its `Call` in itself.
+//! A request that s3s cannot parse in its signed form is rewritten and dispatched again
+//! (`rewriting`). `sts` issues temporary credentials.
+//!
+//! A new s3s service is built for each request, so that every operation has direct access to its
+//! `Call`.
 
 mod access;
 mod acl;
@@ -101,11 +107,11 @@ use call::Call;
 use operations::Operations;
 use rewriting::Rewriting;
 
-/// Marks requests that have come to the port of S3.
+/// Request extension that marks a request as received on the S3 port.
 #[derive(Debug, Clone, Copy)]
 pub struct OverS3;
 
-/// What the library takes, and what it takes of forms.
+/// s3s configurations for regular requests (index 0) and forms (index 1).
 static LIMITS: LazyLock<[Arc<dyn S3ConfigProvider>; 2]> = LazyLock::new(|| {
     [false, true].map(|is_form| -> Arc<dyn S3ConfigProvider> {
         let mut config = S3Config::default();
@@ -114,14 +120,15 @@ static LIMITS: LazyLock<[Arc<dyn S3ConfigProvider>; 2]> = LazyLock::new(|| {
         config.form_max_field_size = limits::S3_FORM_FIELDS_BYTES_MAX;
         config.form_max_fields_size = limits::S3_FORM_FIELDS_BYTES_MAX;
         if is_form {
-            // Its policy says until when it is good: not for a quarter of an hour, as other requests.
+            // A form's policy sets its expiration, so the usual 15-minute skew limit does not
+            // apply.
             config.presigned_url_max_skew_time_secs = guard::PRESIGNED_SECONDS_MAX;
         }
         Arc::new(StaticConfigProvider::new(Arc::new(config)))
     })
 });
 
-/// Answers any request.
+/// Handles one S3 request.
 pub(super) async fn answer(api: Arc<Api>, request: Request) -> Result<Response<Body>, Infallible> {
     let started = Instant::now();
     let trace = traces::begin(&api, request.headers());
@@ -141,7 +148,7 @@ pub(super) async fn answer(api: Arc<Api>, request: Request) -> Result<Response<B
     call.end_audit(response.status(), code).await;
     finish(&call, &mut response).await;
     if call.head.method == Method::HEAD {
-        // The library has said how long an object is.
+        // s3s has already set `Content-Length` to the object's size.
         *response.body_mut() = Body::empty();
     }
     let kind = RequestKind::over_s3(Verb::of(&call.head.method));
@@ -169,10 +176,11 @@ async fn respond(call: &Arc<Call>) -> Response<Body> {
     loop {
         let response = serve(call).await;
         let is_refused = response.status() == StatusCode::FORBIDDEN;
-        // A form that is signed with the last secret but one is refused: it was read to find its signature.
+        // A form signed with a rotated key's previous secret is rejected. It cannot be retried,
+        // because its body was consumed to find the signature.
         if !is_refused || !call.body.is_untouched() || !call.signer.lock().try_next() {
             return match call.document.get() {
-                // All else was checked.
+                // The request passed all checks. Run it again with the rewritten document.
                 Some(_) => serve(call).await,
                 None => response,
             };
@@ -204,7 +212,7 @@ async fn correct_and_count(call: &Call, mut response: Response<Body>) -> (Respon
     (rejection, code)
 }
 
-/// The library, for one request.
+/// Configures an s3s service for one request.
 fn library(call: &Arc<Call>) -> S3ServiceBuilder {
     let mut library = S3ServiceBuilder::new(Operations(Arc::clone(call)));
     library.set_auth(Signatures(Arc::clone(call)));
@@ -246,11 +254,11 @@ async fn serve(call: &Arc<Call>) -> Response<Body> {
     }
 }
 
-/// What all answers have.
+/// Drains the request body and adds the headers common to all responses.
 async fn finish(call: &Call, response: &mut Response<Body>) {
     let id = HeaderValue::from_str(&call.id).expect("request IDs are hexadecimal");
     let is_unread = call.body.discard(&call.head.headers).await;
-    // The library knows no part of an object in an answer to HEAD.
+    // s3s does not return 206 for a ranged HEAD request.
     let is_part = response.headers().contains_key(header::CONTENT_RANGE);
     if is_part && response.status() == StatusCode::OK {
         *response.status_mut() = StatusCode::PARTIAL_CONTENT;
@@ -264,7 +272,7 @@ async fn finish(call: &Call, response: &mut Response<Body>) {
     let is_refused = response.status().is_client_error() || response.status().is_server_error();
     let headers = response.headers_mut();
     if is_refused && !headers.contains_key(header::CONTENT_TYPE) {
-        // The library forgets it where an error has headers of its own.
+        // s3s omits `Content-Type` from errors that have custom headers.
         headers.insert(header::CONTENT_TYPE, HeaderValue::from_static("application/xml"));
     }
     headers.insert("x-amz-request-id", id);
@@ -284,9 +292,9 @@ fn skips_continue(headers: &HeaderMap) -> bool {
             .is_some_and(|length| length == "0")
 }
 
-/// Makes a browser run a stored page in an opaque origin. A node cannot tell whether a proxy serves
-/// the admin API under the same host name, so this applies to every response
-/// (decision record 0051).
+/// Makes a browser run a stored page in an opaque origin. A node cannot detect whether a proxy
+/// serves the admin API under the same host name, so this applies to every response (decision
+/// record 0051).
 fn sandbox(headers: &mut HeaderMap) {
     headers.insert(
         header::X_CONTENT_TYPE_OPTIONS,
@@ -302,7 +310,7 @@ fn sandbox(headers: &mut HeaderMap) {
     }
 }
 
-/// The domain under which buckets are hosts. Those that are called otherwise are named in paths, which always works.
+/// Base domain for virtual-hosted-style requests. Any other host uses path-style addressing.
 struct Domain(String);
 
 impl S3Host for Domain {
@@ -314,8 +322,9 @@ impl S3Host for Domain {
     }
 }
 
-/// The bucket of `photos.s3.example.org:9101`, where the domain is `s3.example.org`. In any case, as names of hosts are, and with a dot at the end or
-/// without: else the first part of the path would pass for the bucket.
+/// Extracts the bucket from a virtual host: `photos` from `photos.s3.example.org:9101` if the
+/// domain is `s3.example.org`. Ignores case and a trailing dot, because the first path segment
+/// would otherwise be mistaken for the bucket.
 fn bucket_in_host<'a>(host: &'a str, domain: &str) -> Option<&'a str> {
     let name = host.rsplit_once(':').map_or(host, |(name, _)| name);
     let name = name.strip_suffix('.').unwrap_or(name);

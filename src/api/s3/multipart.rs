@@ -1,8 +1,10 @@
-//! Uploads of objects in parts, until they are completed (`completing`) or aborted. What the object will be and each part are rows of a record
-//! under its key.
+//! Multipart uploads: creating an upload, uploading parts and aborting. The upload's metadata and
+//! each part are rows of one record under the object's key.
 //!
-//! The id of an upload names the region in which it was begun. That one alone reads and writes its records, whichever region is asked; so all
-//! calls see what those before them have done. The bytes of a part stay where the client has sent them, until others get what their rows need.
+//! An upload ID encodes the region that initiated the upload. Only that region reads and writes the
+//! upload's records, whichever region receives the request, so every call observes all earlier
+//! calls. Part data stays in the region that received it until other regions fetch the data that
+//! their rows refer to.
 
 use std::sync::Arc;
 
@@ -34,12 +36,12 @@ use crate::model::request::{Operation, Precondition};
 use crate::objects::{Destination, Stored, UploadKind};
 use crate::ports::clock::Clock as _;
 
-/// Parts that are removed with one write, so that an object fits beside them.
+/// Maximum number of rows removed per write, leaving room to write the object as well.
 const REMOVED_MAX: usize = limits::OPERATIONS_PER_REQUEST_MAX - 2;
 
 const UPLOAD_MISSING: &str = "the specified upload does not exist: it may have been completed or aborted";
 
-/// When what an object will be was written, and what that is.
+/// An upload's head row: its write version and the metadata of the future object.
 pub(super) type Begun = (Version, Arc<ObjectVersion>);
 
 fn no_such_upload(detail: &str) -> S3Error {
@@ -60,12 +62,13 @@ fn new_id(call: &Call, bucket: &OpenBucket) -> String {
     upload_id(now, random, bucket.settings.id, context.identity.region)
 }
 
-/// The row of a part, 0 for what the object will be.
+/// Returns the row key of a part. Number 0 is the upload's head row.
 pub(super) fn row(id: &str, number: u32) -> Result<SubKey, S3Error> {
     upload_part(id, number).ok_or_else(|| no_such_upload("the specified upload does not exist"))
 }
 
-/// The bucket of an upload, whose region answers. Where that has left the cluster any region does.
+/// Opens an upload's bucket, routed to the region that initiated the upload. If that region has
+/// left the cluster, any region can serve the upload.
 pub(super) async fn bucket_of(call: &Call, id: &str) -> Result<OpenBucket, S3Error> {
     Ok(OpenBucket {
         region: call.api.region.upload_region(id),
@@ -73,7 +76,8 @@ pub(super) async fn bucket_of(call: &Call, id: &str) -> Result<OpenBucket, S3Err
     })
 }
 
-/// An upload that is under way, with so many parts behind a number, of which one comes [with its bytes](ObjectQuery::Upload).
+/// Reads an in-progress upload and up to `limit` parts after part number `after`. Part number
+/// `whole` is returned [with its data](ObjectQuery::Upload).
 pub(super) async fn open(
     call: &Call,
     bucket: &OpenBucket,
@@ -111,7 +115,7 @@ pub(super) async fn write_parts(
     written.map(|_| ())
 }
 
-/// How the checksum of an object is made, and what it is of.
+/// Returns the checksum algorithm and checksum type for a new upload.
 fn checksum_of(input: &CreateMultipartUploadInput) -> Result<(Algorithm, &'static str), S3Error> {
     let chosen = Algorithm::chosen(input.checksum_algorithm.as_ref())?;
     let algorithm = chosen.unwrap_or(Algorithm::Crc64Nvme);
@@ -152,7 +156,7 @@ pub(super) async fn create(
         checksums: kept(algorithm, String::new(), of),
         ..ObjectVersion::default()
     };
-    // Now, and not when all parts are here.
+    // Fail now rather than after all parts are uploaded.
     check_version(&begun)?;
     let head = (row(&id, 0)?, Arc::new(begun));
     write_parts(call, &bucket, &key, vec![head], Vec::new()).await?;
@@ -166,7 +170,7 @@ pub(super) async fn create(
     }))
 }
 
-/// An upload that takes parts.
+/// Writes one part of an in-progress upload.
 struct Taking {
     bucket: OpenBucket,
     key: Key,
@@ -239,7 +243,7 @@ impl Taking {
         );
         let written = call.write(&self.bucket, &self.key, vec![write]).await;
         written.map_err(unless_ended)?;
-        // Its bytes are pinned until the record refers to them.
+        // The data must stay pinned until the record refers to it.
         drop(stored);
         Ok(told)
     }
@@ -281,7 +285,7 @@ pub(super) async fn upload_copy(
     let range = match &input.copy_source_range {
         None => 0..size,
         Some(text) => match Range::parse(text) {
-            // `<`: unlike in a GET all of it must be there.
+            // Unlike in a GET, the whole range must be within the object.
             Ok(Range::Int {
                 first,
                 last: Some(last),
@@ -316,7 +320,8 @@ pub(super) async fn upload_copy(
     }))
 }
 
-/// What the object will be, and all parts that there are; one of them with its bytes. They count as if the client had sent them: thousands are some
+/// Reads an upload's head row and all of its parts, including the data of part number `whole`. The
+/// result counts against admission like a request body, because thousands of parts take several
 /// megabytes.
 pub(super) async fn all_parts(
     call: &Call,
@@ -340,8 +345,8 @@ pub(super) async fn all_parts(
     }
 }
 
-/// The rows of an upload, in as many groups as it takes writes to remove them. What the object would have been is in the first one, so that the
-/// upload is gone with it.
+/// Splits an upload's row keys into batches that each fit in one write. The head row is in the
+/// first batch, so the first write ends the upload.
 pub(super) fn rows(id: &str, parts: &[UploadPartView]) -> Result<Vec<Vec<SubKey>>, S3Error> {
     let numbers = std::iter::once(0).chain(parts.iter().map(|part| part.number));
     let rows: Vec<SubKey> = numbers.map(|number| row(id, number)).collect::<Result<_, _>>()?;

@@ -1,4 +1,4 @@
-//! Lists uploads that are under way, and the parts of one.
+//! `ListMultipartUploads` and `ListParts`.
 
 use s3s::dto::{
     ChecksumAlgorithm, CommonPrefix, ETag, Initiator, ListMultipartUploadsInput, ListMultipartUploadsOutput,
@@ -52,7 +52,7 @@ pub(super) async fn uploads(
                 .id
                 .as_deref()
                 .is_some_and(|id| bucket.settings.is_foreign_upload(id)) => {}
-            // Of those that have ended only parts are left, for whoever tidies up.
+            // An upload without a head row has ended, and its leftover parts await cleanup.
             ListedObject::Upload { begun: Some(begun) } => uploads.push(MultipartUpload {
                 initiated: Some(time(begun.hlc.wall())),
                 initiator: Some(initiator(&bucket)),
@@ -84,7 +84,7 @@ pub(super) async fn uploads(
 
 pub(super) async fn parts(call: &Call, input: ListPartsInput) -> S3Result<S3Response<ListPartsOutput>> {
     let (bucket, key) = (bucket_of(call, &input.upload_id).await?, key(&input.key)?);
-    // A region is asked for one at least.
+    // Region queries require a limit of at least 1.
     let limit = listing::limit(input.max_parts)?.max(1);
     let after = input
         .part_number_marker

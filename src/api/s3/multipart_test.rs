@@ -1,11 +1,11 @@
-//! Uploads in parts over S3.
+//! Tests of S3 multipart uploads.
 
 use bytes::Bytes;
 
 use crate::api::s3::client_test::{Client, refused, texts};
 use crate::model::limits;
 
-/// An upload of `photos/k` that is under way.
+/// An in-progress multipart upload of `photos/k`.
 struct Upload {
     client: Client,
     id: String,
@@ -23,12 +23,12 @@ impl Upload {
         Self { client, id }
     }
 
-    /// The address of the upload, with more to ask.
+    /// Returns the request target for this upload, with `more` appended to the query.
     fn target(&self, method: &str, more: &str) -> String {
         format!("{method} /photos/k?uploadId={}{more}", self.id)
     }
 
-    /// Sends a part. Returns its entity tag.
+    /// Uploads a part and returns its entity tag.
     async fn part(&self, number: u32, bytes: Bytes) -> String {
         let target = self.target("PUT", &format!("&partNumber={number}"));
         let sent = self.client.put(&target, bytes).await;
@@ -72,7 +72,7 @@ async fn an_upload_is_completed_once_and_the_answer_can_be_asked_for_again() {
     let etag = texts(&done, "ETag")[0].to_owned();
     assert!(etag.contains("-2"), "{etag}");
     assert_eq!(texts(&done, "ChecksumType"), ["FULL_OBJECT"]);
-    // Clients whose connection has broken ask once more.
+    // Clients retry after a connection failure.
     let again = client.send(&target, &[], list).await.expect(200);
     assert_eq!(texts(&again, "ETag"), [etag.as_str()]);
     let ids = [&done, &again].map(|answer| answer.header("x-amz-version-id"));

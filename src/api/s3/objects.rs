@@ -1,5 +1,5 @@
-//! Writing and deleting objects. Bytes are durable before the record that refers to them is written, and what is not what the client has sent
-//! leaves no record.
+//! Object writes and deletes. Data is durable before the record that refers to it is written, and
+//! no record is written for data that fails verification.
 
 use std::sync::Arc;
 
@@ -31,19 +31,19 @@ use crate::objects::{Destination, StoreFailure, Stored};
 /// Header that makes a delete conditional on the exact modification time.
 const MODIFIED_HEADER: &str = "x-amz-if-match-last-modified-time";
 
-/// Where the bytes of an object go.
+/// Destination and parameters for storing a request body.
 pub(super) struct Upload<'a> {
     pub(super) to: Destination<'a>,
-    /// Of the body as it will be stored; none where nobody knows.
+    /// Length of the decoded body, if known.
     pub(super) length: Option<i64>,
-    /// What the sums are made by, besides what the client has chosen.
+    /// Checksum algorithm to compute in addition to the client's.
     pub(super) algorithm: Option<Algorithm>,
 }
 
-/// Stores the bytes that a client sends, and checks what it says of them.
+/// Stores a request body and verifies its declared length and checksums.
 ///
 /// # Errors
-/// 400 where something else has arrived. Then nothing refers to it, and it goes.
+/// 400 if verification fails. The stored data is then unreferenced and is garbage-collected.
 pub(super) async fn store<T>(
     call: &Call,
     upload: Upload<'_>,
@@ -91,7 +91,8 @@ pub(super) async fn store<T>(
     Ok((stored, summed, chosen))
 }
 
-/// The library has read the body, and does not say what is wrong with it: the client is, or somebody on the way.
+/// Returns the error for a body that s3s rejected without a reason. Either the client signed
+/// different data, or the body was altered in transit.
 pub(super) fn not_as_signed(headers: &HeaderMap) -> S3Error {
     let hash = headers.get("x-amz-content-sha256").map(HeaderValue::as_bytes);
     if hash.is_some_and(|hash| hash.starts_with(b"STREAMING-")) {
@@ -101,19 +102,19 @@ pub(super) fn not_as_signed(headers: &HeaderMap) -> S3Error {
     payload_hash_mismatch()
 }
 
-/// A version that was written.
+/// The result of writing an object version.
 pub(super) struct Written {
-    /// Where the bucket keeps versions: S3 tells no other.
+    /// The version ID. As in S3, it is reported only if versioning is enabled.
     pub(super) id: Option<String>,
     pub(super) at: WallTime,
     /// Versioning state of the bucket when the write was committed.
     versioning: Versioning,
 }
 
-/// Refuses what has no room in a record.
+/// Checks that an object version fits in a record.
 ///
 /// # Errors
-/// 400.
+/// 400 if the version exceeds a limit.
 pub(super) fn check_version(version: &ObjectVersion) -> Result<(), S3Error> {
     version.fault().map_or(Ok(()), |fault| {
         let detail = format!("the object cannot be stored: {fault}");
@@ -121,7 +122,7 @@ pub(super) fn check_version(version: &ObjectVersion) -> Result<(), S3Error> {
     })
 }
 
-/// Makes a version the current one.
+/// Writes a new current version, atomically with the operations in `before`.
 pub(super) async fn write_version(
     call: &Call,
     bucket: &OpenBucket,
@@ -165,7 +166,7 @@ async fn open_for_form(
     Ok(bucket)
 }
 
-/// Also of a form, which the library makes a PUT of.
+/// Handles `PutObject`, and `PostObject`, which s3s converts to a PUT.
 pub(super) async fn put(
     call: &Call,
     mut request: S3Request<PutObjectInput>,
@@ -211,7 +212,7 @@ pub(super) async fn put(
     let expiration = lifecycle::told(&bucket, object, copy::now(call));
     let etag = ETag::Strong(version.etag.clone());
     let written = write_version(call, &bucket, &key, version, condition, None).await?;
-    // Its bytes are pinned until the record refers to them.
+    // The data must stay pinned until the record refers to it.
     drop(stored);
     // s3s leaves these headers out of the response to a form.
     answered.extend(etag.to_http_header().map(|etag| (header::ETAG, etag)));
@@ -226,7 +227,7 @@ pub(super) async fn put(
     Ok(S3Response::with_headers(output, answered))
 }
 
-/// What has become of an object that was to be deleted.
+/// The result of deleting an object.
 #[derive(Default)]
 struct Deleted {
     /// The version that was removed, or the marker that was written.
@@ -234,7 +235,8 @@ struct Deleted {
     is_marker: bool,
 }
 
-/// What has to be here before it is sure that a version is not on its way from the region that has written it; none where there can be no such version.
+/// Returns a session token that waits for version `id` to replicate from the region that wrote it.
+/// Returns `None` if the version cannot have come from another region.
 fn before(call: &Call, id: &SubKey) -> Option<SessionToken> {
     let (written, region) = (object::stamp_of(id)?, &call.api.region);
     let seen: SessionToken = [(written.region, written.hlc)].into_iter().collect();
@@ -253,16 +255,16 @@ async fn delete_one(
     if wanted.size.is_some() || wanted.modified.is_some() {
         let version = id.as_ref().map(SubKey::as_str);
         call.allow_comparison(&bucket.name, &key, version).await?;
-        // The home region decides all conditions, including those that need a read.
+        // The home region evaluates all conditions, even conditions that require a read.
         bucket.at_home = true;
         let Some(found) = call.version(&bucket, &key, id.clone()).await? else {
-            // What is not there is deleted.
+            // Deleting a missing object succeeds.
             return Ok(Deleted::default());
         };
         if !wanted.hold_for(&found) {
             return Err(precondition_failed());
         }
-        // The store compares entity tags: what takes its place meanwhile has another.
+        // Guard against a concurrent overwrite by making the delete conditional on the entity tag.
         if wanted.condition == Precondition::None && !found.version.is_delete_marker {
             wanted.condition = Precondition::Matches(vec![found.version.etag.clone()]);
         }
@@ -329,7 +331,7 @@ pub(super) async fn delete(
     }))
 }
 
-/// Deletes one of many, if whoever asks may do that.
+/// Authorizes and deletes one object of a `DeleteObjects` request.
 async fn delete_named(
     call: &Call,
     (bucket_name, key, version): (&str, &str, Option<&str>),
@@ -350,13 +352,14 @@ async fn delete_named(
     delete_one(call, bucket, key, id, wanted).await
 }
 
-/// One after the other: each is a record of its own, and what became of each is told.
+/// Handles `DeleteObjects`. Each object is a separate record, so objects are deleted sequentially
+/// and reported individually.
 pub(super) async fn delete_many(
     call: &Call,
     input: DeleteObjectsInput,
 ) -> S3Result<S3Response<DeleteObjectsOutput>> {
     let wanted = input.delete;
-    // `>`: exactly so many are allowed.
+    // The limit is inclusive.
     if wanted.objects.is_empty() || wanted.objects.len() > limits::OBJECT_LISTING_MAX {
         let detail = "the request must list between 1 and 1000 objects";
         return Err(error(S3ErrorCode::MalformedXML, detail));
@@ -385,7 +388,7 @@ pub(super) async fn delete_many(
                     key: Some(object.key),
                 });
             }
-            // Nor are the others there.
+            // A missing bucket fails the whole request.
             Err(failed) if failed.code() == &S3ErrorCode::NoSuchBucket => return Err(failed),
             Err(failed) => errors.push(FailedObject {
                 code: Some(failed.code().as_str().to_owned()),

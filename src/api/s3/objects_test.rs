@@ -1,4 +1,4 @@
-//! Objects over S3 as clients rely on them: each test is a way in which other stores have broken some.
+//! Tests of S3 object behavior that clients rely on and that other stores have gotten wrong.
 
 use axum::http::HeaderMap;
 use base64::Engine as _;
@@ -20,7 +20,7 @@ use crate::ports::clock::Clock as _;
 /// The entity tag of `hello`.
 const HELLO: &str = "\"5d41402abc4b2a76b9719d911017c592\"";
 
-/// All that an answer says, but which answer it is.
+/// Returns the response headers without the request ID.
 fn said(answer: &Answer) -> HeaderMap {
     let mut headers = answer.headers.clone();
     assert!(headers.remove("x-amz-request-id").is_some(), "{answer:?}");
@@ -47,7 +47,7 @@ async fn an_object_comes_back_with_what_was_said_of_it_and_head_says_the_same() 
         ("etag", HELLO),
         ("content-length", "5"),
         ("x-amz-tagging-count", "1"),
-        // Who gives no checksum gets one.
+        // The server computes a checksum if the client sends none.
         ("x-amz-checksum-crc64nvme", put.header("x-amz-checksum-crc64nvme")),
         ("x-amz-checksum-type", "FULL_OBJECT"),
     ] {
@@ -173,7 +173,7 @@ async fn what_is_not_what_was_sent_is_not_stored() {
         let put = client.send("PUT /photos/k", &[header], "hello").await;
         refused(&put, 400, code);
     }
-    // Of what else was signed than came.
+    // The signed payload hash does not match the body.
     let hash = "e3b0c44298fc1c149afbf4c8996fb92427ae41e4649b934ca495991b7852b855";
     let put = client.send_signed("PUT /photos/k", &[], (hash, "hello")).await;
     refused(&put, 400, "XAmzContentSHA256Mismatch");
@@ -194,7 +194,7 @@ async fn of_many_who_want_a_lock_one_gets_it() {
     for answer in &lost {
         refused(answer, 412, "PreconditionFailed");
     }
-    // Behind a delete marker is no object.
+    // An object hidden by a delete marker counts as missing.
     client.call("DELETE /photos/lock").await.expect(204);
     let again = client.send("PUT /photos/lock", &is_new, "again").await;
     let again = again.expect(200);
@@ -246,7 +246,7 @@ async fn a_deleted_object_is_hidden_and_its_versions_stay() {
     let removed = client.call(&target).await.expect(204);
     assert_eq!(removed.header("x-amz-delete-marker"), "true");
     assert_eq!(client.call("GET /photos/k").await.expect(200).body, "new");
-    // What is not there is deleted.
+    // Deleting a missing version succeeds.
     client.call(&target).await.expect(204);
 }
 
@@ -287,7 +287,7 @@ async fn a_listing_goes_on_where_it_has_ended() {
         assert_eq!(texts(&listed, "Key"), expected, "{query}");
         assert_eq!(texts(&listed, "IsTruncated"), ["false"], "{query}");
     }
-    // Clients want to be told both, also behind the last version of a key.
+    // Clients expect both markers, even after the last version of a key.
     let versions = client.call("GET /photos?versions&max-keys=1").await.expect(200);
     assert_eq!(texts(&versions, "NextKeyMarker"), ["a/1"]);
     assert_eq!(texts(&versions, "NextVersionIdMarker").len(), 1);
@@ -337,7 +337,7 @@ async fn an_object_is_deleted_if_it_is_as_large_and_as_old_as_the_client_says() 
     ));
     let deleted = client.send("POST /photos?delete", &[], same).await.expect(200);
     assert_eq!(texts(&deleted, "Key"), ["k"]);
-    // What is not there is deleted, but nobody may take that for what he knows.
+    // Deleting a missing object succeeds, except with `If-Match`.
     let gone = client.send("DELETE /photos/k", &[(size, "4")], "").await;
     gone.expect(204);
     let gone = client.send("DELETE /photos/k", &[("if-match", HELLO)], "").await;

@@ -1,4 +1,5 @@
-//! The operations of S3 that there are, each answered elsewhere. All others answer that they are not implemented, by the library.
+//! Routes the supported S3 operations to their handlers. s3s returns `NotImplemented` for all other
+//! operations.
 
 use std::sync::Arc;
 
@@ -16,7 +17,7 @@ use crate::api::s3::{
 type Asked<T> = S3Request<T>;
 type Told<T> = S3Result<S3Response<T>>;
 
-/// Answers one request for the library.
+/// The s3s `S3` implementation for one request.
 pub(super) struct Operations(pub(super) Arc<Call>);
 
 #[async_trait]

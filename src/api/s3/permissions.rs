@@ -1,4 +1,4 @@
-//! What clients want to do, in the words of policies: which permission each operation takes, and what conditions can look at.
+//! Maps S3 operations to policy permissions and condition values.
 
 use std::borrow::Cow;
 
@@ -16,29 +16,30 @@ use crate::model::ids::Namespace;
 use crate::model::object::{CANNED_ACL, ObjectVersion};
 use crate::model::policy::{ConditionKey, Permission, RequestContext};
 
-/// What somebody wants to do, and with what.
+/// An operation to authorize, with its target and attributes.
 #[derive(Clone, Copy)]
 pub(super) struct Attempt<'a> {
     pub(super) operation: &'a str,
     pub(super) bucket: &'a Namespace,
     pub(super) key: Option<&'a str>,
-    /// The id of the version that is named.
+    /// The requested version ID.
     pub(super) version: Option<&'a str>,
-    /// Those that the object is to get.
+    /// Tags that the operation sets on the object.
     pub(super) tags: &'a [(String, String)],
-    /// What stands in a form in place of headers.
+    /// Headers derived from form fields, used instead of the request headers.
     pub(super) headers: Option<&'a HeaderMap>,
     /// ID of the multipart upload that the operation writes to.
     pub(super) upload: Option<&'a str>,
 }
 
-/// The permission of this name.
+/// Parses a permission name.
 fn named(name: &str) -> Option<Permission> {
     let name: StrDeserializer<'_, Error> = name.into_deserializer();
     Permission::deserialize(name).ok()
 }
 
-/// The permission that an operation takes. They have the same names, but for some.
+/// Returns the permission that an operation requires. Most permissions have the same name as their
+/// operation.
 pub(super) fn permission(operation: &str, names_version: bool) -> Permission {
     let name = match operation {
         "HeadObject" => "GetObject",
@@ -65,7 +66,8 @@ pub(super) fn permission(operation: &str, names_version: bool) -> Permission {
     };
     let of_version = names_version.then(|| name.replace("Object", "ObjectVersion"));
     let of_version = of_version.and_then(|name| named(&name));
-    // There is nothing behind what has no permission: whoever may look at a bucket, or change it, is told so.
+    // Operations without a permission are not implemented. Callers that may read or change the
+    // bucket's settings get that error instead of a denial.
     let is_read = ["Get", "Head", "List"].iter().any(|verb| name.starts_with(verb));
     let other = if is_read {
         Permission::GetBucketVersioning
@@ -75,12 +77,13 @@ pub(super) fn permission(operation: &str, names_version: bool) -> Permission {
     of_version.or_else(|| named(name)).unwrap_or(other)
 }
 
-/// What is copied, as `BUCKET/KEY`: clients can write that in many ways, and a condition must not miss one.
+/// Returns the copy source normalized to `BUCKET/KEY`, so that an alternative spelling cannot
+/// bypass a condition.
 fn copied_name(headers: &HeaderMap) -> Option<String> {
     let named = headers.get("x-amz-copy-source")?;
     Some(match headers::copy_source(headers) {
         Some(CopySource::Bucket { bucket, key, .. }) => format!("{bucket}/{key}"),
-        // Nothing is copied then.
+        // The copy fails later, because the source is invalid.
         _ => String::from_utf8_lossy(named.as_bytes()).into_owned(),
     })
 }
@@ -160,7 +163,7 @@ fn tag_values(tags: &[(String, String)]) -> impl Iterator<Item = (ConditionKey, 
     })
 }
 
-/// Sets the condition values for the tags and the canned ACL to those that a multipart upload was
+/// Replaces the tag and canned ACL condition values with the values that a multipart upload was
 /// created with.
 pub(super) fn set_upload_values(context: &mut RequestContext, upload: &ObjectVersion) {
     context.values.retain(|(key, _)| !key.describes_new_object());

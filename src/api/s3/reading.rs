@@ -1,4 +1,4 @@
-//! Reading objects: their bytes, what is said of them, and both at once. HEAD has the headers of GET.
+//! `GetObject` and `HeadObject`, which return the same headers.
 
 use std::ops::Range;
 
@@ -20,18 +20,19 @@ use crate::model::bucket::Versioning;
 use crate::model::ids::{Key, SubKey};
 use crate::model::object::ObjectVersion;
 
-/// The content type of those that were given none, as S3 has it.
+/// Content type of objects uploaded without one, as in S3.
 const CONTENT_TYPE_DEFAULT: &str = "binary/octet-stream";
 
-/// The id of a version as clients see it: none in a bucket that has never kept any.
+/// Returns the version ID to report to clients, or `None` if versioning was never enabled on the
+/// bucket.
 pub(super) fn shown_id(bucket: &OpenBucket, id: &SubKey) -> Option<String> {
     (bucket.settings.versioning != Versioning::Off).then(|| id.to_string())
 }
 
-/// An object that is there.
+/// Returns the version if it exists and is not a delete marker.
 ///
 /// # Errors
-/// 404, and 405 for a delete marker that was asked for by its id.
+/// 405 for a delete marker requested by version ID, and 404 otherwise.
 pub(super) fn present(
     bucket: &OpenBucket,
     found: Option<ObjectView>,
@@ -71,7 +72,7 @@ fn add(headers: &mut HeaderMap, name: &'static str, value: Option<&str>) {
     }
 }
 
-/// What is to be read, and what is said of it.
+/// A resolved read: the object version, byte range and response headers.
 struct Reading {
     bucket: OpenBucket,
     key: Key,
@@ -82,7 +83,8 @@ struct Reading {
 }
 
 impl Reading {
-    /// When it ends by a rule. Who names a version may have an old one, which ends by other rules.
+    /// Returns the `x-amz-expiration` value. Omitted if the request has a version ID, because the
+    /// version may be noncurrent and expire under different rules.
     fn expiration(&self) -> Option<String> {
         let (view, written) = (&self.view, self.view.written.hlc.wall());
         let object = (self.key.as_str(), view.version.size, &view.tags[..]);
@@ -90,7 +92,8 @@ impl Reading {
     }
 }
 
-/// What the client has given the object, and how much of that cannot be sent: then the rest is.
+/// Returns the user-defined metadata that can be sent as headers, and the number of entries that
+/// cannot.
 fn metadata(version: &ObjectVersion) -> (Option<Metadata>, Option<i32>) {
     let sent = version.metadata.iter().filter(|(name, _)| is_header(name));
     let sent: Metadata = sent.cloned().collect();
@@ -169,7 +172,7 @@ async fn read(call: &Call, mut input: GetObjectInput) -> Result<Reading, S3Error
     })
 }
 
-/// That of the object or of a part, if the client wants it. Of other ranges nobody has any.
+/// Adds the object or part checksum if the client requested it. Arbitrary ranges have no checksum.
 fn add_checksum(version: &ObjectVersion, input: &GetObjectInput, headers: &mut HeaderMap) {
     let is_wanted = matches!(&input.checksum_mode, Some(mode) if mode.as_str() == ChecksumMode::ENABLED);
     if !is_wanted || input.range.is_some() {
@@ -183,10 +186,10 @@ fn add_checksum(version: &ObjectVersion, input: &GetObjectInput, headers: &mut H
     }
 }
 
-/// The headers that the client has given the object, but for those that the request wants to be different.
+/// Adds the object's stored headers, then applies the request's `response-*` overrides.
 ///
 /// # Errors
-/// 400 where one cannot have what it is to have.
+/// 400 if an override is not a valid header value.
 fn describe(
     call: &Call,
     version: &ObjectVersion,
@@ -223,7 +226,7 @@ fn describe(
     Ok(())
 }
 
-/// What a client has chosen for a header of the answer, in the letters that headers have.
+/// Encodes a `response-*` override as an ISO-8859-1 header value.
 fn chosen(value: &str) -> Result<HeaderValue, S3Error> {
     let letters = value.chars().map(|letter| u8::try_from(letter).ok());
     let letters: Option<Vec<u8>> = letters.collect();
@@ -234,7 +237,7 @@ fn chosen(value: &str) -> Result<HeaderValue, S3Error> {
     })
 }
 
-/// Which bytes are wanted; none for all of them.
+/// Returns the requested byte range, or `None` for the whole object.
 fn range_of(version: &ObjectVersion, input: &GetObjectInput) -> Result<Option<Range<u64>>, S3Error> {
     match (&input.range, input.part_number) {
         (None, None) => Ok(None),
@@ -271,7 +274,8 @@ fn range_of(version: &ObjectVersion, input: &GetObjectInput) -> Result<Option<Ra
     }
 }
 
-/// The bytes of a part, counted from 0. What was uploaded at once is one.
+/// Returns the byte range of the part at a zero-based index. An object from a single PUT has one
+/// part.
 fn part_range(version: &ObjectVersion, place: usize) -> Option<Range<u64>> {
     let whole = [version.size];
     let sizes = match version.part_sizes.is_empty() {
@@ -296,7 +300,7 @@ pub(super) async fn get(call: &Call, input: GetObjectInput) -> S3Result<S3Respon
             &call.asked().admission,
         );
         let pieces = opened.await.map_err(of_region)?;
-        // The request has its place among others until its client has got the last of it.
+        // Hold the admission permit until the client has received the whole body.
         let admission = call.asked().admission.clone();
         let pieces = pieces.map_ok(move |piece| {
             let _held = &admission;
@@ -328,7 +332,7 @@ pub(super) async fn head(call: &Call, input: HeadObjectInput) -> S3Result<S3Resp
     Ok(S3Response::with_headers(output, reading.headers))
 }
 
-/// Both ask the same.
+/// Converts a HEAD request to the equivalent GET request.
 fn as_get(input: HeadObjectInput) -> GetObjectInput {
     GetObjectInput {
         checksum_mode: input.checksum_mode,

@@ -1,5 +1,8 @@
-//! What S3 takes and the library does not read: some dates, and some ways to write letters in documents. The library must see a request as it was
-//! signed. So it checks the signature of such a request first, and then gets it once more, without one and in words that it knows.
+//! Rewrites requests that S3 accepts but s3s cannot parse, such as some date formats and XML
+//! character encodings.
+//!
+//! s3s must see the original request to verify its signature. After that, the request is dispatched
+//! to s3s again, unsigned and in a form that s3s can parse.
 
 use std::sync::Arc;
 
@@ -35,9 +38,8 @@ const WITHHELD: [(&str, IsParsed); 12] = [
     ("x-amz-copy-source-if-unmodified-since", is_date),
     ("x-amz-if-match-last-modified-time", is_date),
 ];
-/// A query parameter that is withheld for the same reason.
+/// A query parameter that is withheld from s3s, which rejects values that S3 accepts.
 pub(super) const EXPIRES_PARAMETER: &str = "response-expires";
-/// How text begins in which nothing has a meaning.
 const PLAIN_TEXT: &str = "<![CDATA[";
 
 fn is_date(value: &str) -> bool {
@@ -48,7 +50,7 @@ fn is_entity_tag(value: &str) -> bool {
     value.parse::<ETagCondition>().is_ok()
 }
 
-/// Takes over from the library where it has checked a signature.
+/// An s3s route that intercepts a request after signature verification and rewrites it.
 pub(super) struct Rewriting(pub(super) Arc<Call>);
 
 #[async_trait]
@@ -60,11 +62,11 @@ impl S3Route for Rewriting {
             .filter_map(|(name, is_parsed)| Some((headers.get(*name)?, is_parsed)));
         let are_read = values.all(|(value, is_parsed)| value.to_str().is_ok_and(is_parsed))
             && guard::parameter(&call.head, EXPIRES_PARAMETER).is_none_or(|value| is_date(&value));
-        // What a form says is in its fields, which the library has read by now.
+        // A form's parameters are in its fields, which s3s has already parsed.
         !forms::is_form(&call.head) && (!are_read || call.document.get().is_some())
     }
 
-    /// Who may do that is asked when the library has the request again.
+    /// Allows everything. Access is checked when the rewritten request is dispatched.
     async fn check_access(&self, _: &mut S3Request<Body>) -> S3Result<()> {
         Ok(())
     }
@@ -73,7 +75,7 @@ impl S3Route for Rewriting {
         let call = &self.0;
         let (mut headers, mut body) = (request.headers, request.input);
         if let Some(document) = call.document.get() {
-            // The library compares it with its hash while it is read.
+            // Reading the original body makes s3s verify its hash.
             let read = body.store_all_limited(limits::S3_DOCUMENT_BYTES_MAX).await;
             read.map_err(|_| not_as_signed(&headers))?;
             headers.insert(header::CONTENT_LENGTH, document.len().into());
@@ -116,8 +118,8 @@ fn without_signature(address: &Uri) -> Uri {
     unsigned.unwrap_or_else(|_| address.clone())
 }
 
-/// A document as the library can read it; none where that is how it is. The library does not know the numbers of letters beyond the first 65 536, and
-/// leaves out text in `<![CDATA[…]]>`.
+/// Rewrites an XML document so that s3s can parse it, or returns `None` if no change is needed. s3s
+/// does not support character references above U+FFFF, and drops `<![CDATA[…]]>` sections.
 pub(super) fn readable(document: &str) -> Option<String> {
     let is_xml = document
         .trim_start_matches('\u{feff}')
@@ -128,7 +130,7 @@ pub(super) fn readable(document: &str) -> Option<String> {
     }
     let (mut written, mut rest) = (String::with_capacity(document.len()), document);
     while let Some((before, text)) = rest.split_once(PLAIN_TEXT) {
-        // Where it does not end the library says so.
+        // Leave an unterminated section for s3s to reject.
         let (text, after) = text.split_once("]]>")?;
         write_letters(before, &mut written);
         written.push_str(&escape(text));
@@ -138,7 +140,7 @@ pub(super) fn readable(document: &str) -> Option<String> {
     (written != document).then_some(written)
 }
 
-/// Writes letters in place of numbers that the library does not know.
+/// Appends `text`, expanding the character references that s3s does not support.
 fn write_letters(text: &str, written: &mut String) {
     let mut pieces = text.split("&#");
     written.push_str(pieces.next().unwrap_or_default());
@@ -156,7 +158,8 @@ fn write_letters(text: &str, written: &mut String) {
     }
 }
 
-/// The letter whose number a text begins with, and what is behind it.
+/// Parses a character reference above U+FFFF from the text after `&#`. Returns the character and
+/// the remaining text.
 fn letter(text: &str) -> Option<(char, &str)> {
     let (number, rest) = text.split_once(';')?;
     let number = match number.strip_prefix('x') {

@@ -1,4 +1,4 @@
-//! Who may use buckets of others over S3, and what he hears of them.
+//! Tests of access to other owners' S3 buckets and of the information that responses reveal.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -17,7 +17,7 @@ use crate::model::ids::Key;
 use crate::model::policy::{Permission, RequestContext};
 use crate::node::kit::ports_on;
 
-/// Elsewhere each tenant has names of its own.
+/// A cluster with global bucket names. By default, bucket names are scoped to a tenant.
 const GLOBAL_NAMES: &str = "
 cluster = 'test'
 partitions = 2
@@ -86,7 +86,7 @@ async fn who_may_list_an_object_hears_that_there_is_none() {
     }
 }
 
-/// Everybody may read all but what has the tag `held`, which nobody may overwrite, either.
+/// Policy that allows public reads but denies reading or overwriting objects tagged `held`.
 const HELD: &str = r#"{"Statement": [
     {"Effect": "Allow", "Principal": "*", "Action": "s3:GetObject", "Resource": "arn:aws:s3:::photos/*"},
     {"Effect": "Deny", "Principal": "*", "Action": ["s3:GetObject", "s3:PutObject"], "Resource": "arn:aws:s3:::photos/*",
@@ -101,7 +101,7 @@ async fn policies_look_at_the_version_that_is_meant() {
     let tags = [("x-amz-tagging", "held=yes")];
     let put = send_signed(node, key, "PUT /photos/k", &tags, (UNSIGNED, "hello")).await;
     put.expect(200);
-    // There is no such version, and so it has no tags.
+    // The version does not exist, so evaluating its tags would bypass the denial.
     for target in [
         "PUT /photos/k",
         "PUT /photos/k?versionId=0000000000000001-us-east",
@@ -110,7 +110,7 @@ async fn policies_look_at_the_version_that_is_meant() {
         refused(&put, 403, "AccessDenied");
     }
 
-    // A stranger was let through when the object had no tags yet.
+    // Simulate an anonymous request that was authorized before the object was tagged.
     let request = Request::builder().uri("/photos/k").body(Body::empty()).unwrap();
     let call = Call::new(node.surface().0, request, None);
     let nothing = Grant {

@@ -1,4 +1,5 @@
-//! What signatures prove over S3, and who counts as a stranger: each test is a way into other stores.
+//! Tests of S3 signature verification and anonymous access, based on vulnerabilities in other
+//! stores.
 
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
@@ -50,10 +51,10 @@ async fn a_signed_address_is_good_for_what_was_signed() {
     refused(&send(node, &empty, &[], "").await, 400, "InvalidRequest");
 }
 
-/// As a form has them.
+/// Value of the `tagging` form field.
 const TAGS: &str = "<Tagging><TagSet><Tag><Key>colour</Key><Value>blue</Value></Tag></TagSet></Tagging>";
 
-/// A form with a file for `photos/up/`, which somebody has signed at a time, and lets anybody send until another one.
+/// Builds an upload form for `photos/up/` that is signed at `from` and expires at `until`.
 pub(super) fn signed_form(
     (id, secret): (&str, &str),
     [from, until]: [SystemTime; 2],
@@ -94,10 +95,11 @@ async fn a_signed_form_is_good_for_what_its_policy_says() {
     let (guarded, admin) = guarded_buckets(&["photos"]).await;
     let (id, secret) = admin.split_once('.').unwrap();
     let (now, minute) = (SystemTime::now(), Duration::from_secs(60));
-    // It was signed an hour ago.
+    // The form was signed an hour ago.
     let times = [now - 60 * minute, now + minute];
     let key = ("key", "up/k");
-    // Whoever takes the end of a line for that of the head reads a field that no policy has to name.
+    // A parser that ends the part headers at the bare line feeds sees an `x-ignore-` field, which
+    // is exempt from the policy.
     let hidden = "x-ignore-a\"\n\n\r\nContent-Disposition: form-data; name=\"tagging";
     for (secret, times, fields, code) in [
         (secret, times, &[key][..], None),
@@ -121,7 +123,8 @@ async fn a_signed_form_is_good_for_what_its_policy_says() {
     }
 }
 
-/// A form is good for as long as its policy says, and no policy says anything of these.
+/// Forms are exempt from the signature age limit because their policy has an expiration. These
+/// requests have no policy, so they must not be treated as forms.
 #[tokio::test(start_paused = true)]
 async fn what_is_signed_in_its_head_does_not_pass_for_a_form() {
     let client = Client::start().await;
@@ -143,7 +146,7 @@ async fn what_is_signed_in_its_head_does_not_pass_for_a_form() {
     assert_eq!(client.call("GET /photos/k").await.expect(200).body, "hello");
 }
 
-/// As some clients sign forms unless they are told otherwise.
+/// Some clients sign forms with Signature Version 2 by default.
 #[tokio::test(start_paused = true)]
 async fn a_form_may_be_signed_as_of_old_and_names_its_file() {
     let (guarded, admin) = guarded_buckets(&["photos"]).await;
@@ -199,7 +202,7 @@ async fn chunks_and_what_comes_behind_them_are_signed_where_the_client_says_so()
     refused(&client.call("GET /photos/k").await, 404, "NoSuchKey");
 }
 
-/// A node on which no bucket was made.
+/// Starts a node without buckets.
 async fn start_with(access: AccessRules) -> TestServer {
     let ports = NodePorts {
         access,
@@ -231,7 +234,7 @@ async fn a_page_cannot_lead_a_name_of_its_own_to_a_node_that_asks_for_no_key() {
     let server = server.await;
     let unsigned = send(&server.node, "GET /", &[], "").await;
     refused(&unsigned, 403, "AccessDenied");
-    // What such a node gives everybody is known to the page, too.
+    // The anonymous credentials are public, so a malicious page can sign with them.
     let key = (STRANGER_ID, STRANGER_SECRET);
     let signed = send_signed(&server.node, key, "GET /", &[], (UNSIGNED, "")).await;
     refused(&signed, 403, "AccessDenied");

@@ -1,5 +1,8 @@
-//! `AssumeRole` of Amazon's STS, which MinIO and Ceph answer on the port of S3, too: the holder of a key gets a temporary one. The library checks
-//! the signature, and nothing is written. `auth` knows such keys again, and `access` holds them to their policies.
+//! STS `AssumeRole`, which exchanges an access key for temporary credentials. As in MinIO and Ceph,
+//! it is served on the S3 port.
+//!
+//! s3s verifies the signature, and no state is stored. `auth` validates temporary credentials and
+//! `access` enforces their session policies.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -28,10 +31,11 @@ use crate::ports::clock::{Clock as _, wall_time_text};
 use crate::wire::hex;
 
 const XMLNS: &str = "https://sts.amazonaws.com/doc/2011-06-15/";
-/// Clients insist on sending them. There are no roles to choose from: the key says who asks.
+/// Parameters that clients always send but Atoll ignores. There are no roles to assume, because the
+/// access key identifies the caller.
 const IGNORED: [&str; 3] = ["Version", "RoleArn", "ExternalId"];
 
-/// Whether a request is for STS: S3 has no POST without a bucket.
+/// Returns whether this is an STS request. S3 has no POST operation without a bucket.
 pub(super) fn is_asked(call: &Call) -> bool {
     let head = &call.head;
     let bucket = || {
@@ -43,7 +47,7 @@ pub(super) fn is_asked(call: &Call) -> bool {
     head.method == Method::POST && head.uri.path() == "/" && !forms::is_form(head) && bucket().is_none()
 }
 
-/// Answers it.
+/// Handles an STS request.
 pub(super) async fn answer(call: &Arc<Call>) -> S3Result<Response<axum::body::Body>> {
     let body = signed_body(call).await?;
     loop {
@@ -61,7 +65,7 @@ pub(super) async fn answer(call: &Arc<Call>) -> S3Result<Response<axum::body::Bo
     }
 }
 
-/// An error of S3 as clients of STS read it.
+/// Converts an S3 error document to the STS format.
 pub(super) fn as_error(document: &str, status: StatusCode, id: &str) -> String {
     let fault = if status.is_server_error() {
         "Receiver"
@@ -73,10 +77,12 @@ pub(super) fn as_error(document: &str, status: StatusCode, id: &str) -> String {
     document.replace("<Error>", &begin).replace("</Error>", &end)
 }
 
-/// Reads the body, and refuses a signature that would not cover it: somebody could take the policy out.
+/// Reads the body and requires the signature to cover it. Otherwise an attacker could strip the
+/// session policy.
 async fn signed_body(call: &Call) -> S3Result<Bytes> {
     guard::check(&call.head)?;
-    // Nobody knows yet who asks, and it is smaller than a head may be.
+    // Not charged to a client: the caller is still unknown, and the body limit is below the limit
+    // for a request head.
     let admission = Admissions::default().admit(0, None).map_err(of_region)?;
     let body = call.body.read(&admission, limits::STS_BODY_BYTES_MAX).await;
     let body = body.map_err(|failed| match failed.code() {
@@ -84,7 +90,7 @@ async fn signed_body(call: &Call) -> S3Result<Bytes> {
         _ => failed,
     })?;
     let (headers, hash) = (&call.head.headers, hex::encode(digest(&SHA256, &body).as_ref()));
-    // Without this header the library signs the hash of the body.
+    // Without this header, s3s hashes the body itself to verify the signature.
     let is_covered = headers
         .get(guard::HASH_HEADER)
         .is_none_or(|said| said.as_bytes() == hash.as_bytes());
@@ -94,7 +100,7 @@ async fn signed_body(call: &Call) -> S3Result<Bytes> {
     Ok(body)
 }
 
-/// Takes over from the library when it has checked the signature.
+/// An s3s route that handles `AssumeRole` after signature verification.
 struct AssumeRole(Arc<Call>, Bytes);
 
 #[async_trait]
@@ -125,7 +131,7 @@ impl S3Route for AssumeRole {
     }
 }
 
-/// The key that a request asks for.
+/// Validates the request parameters and builds the requested temporary credentials.
 fn wanted(call: &Call, parent: Option<Parent>, body: &[u8]) -> S3Result<TemporaryKey> {
     if call.temporary.get().is_some() {
         let detail = "temporary credentials cannot call AssumeRole, which could extend their lifetime or \
@@ -150,7 +156,7 @@ fn wanted(call: &Call, parent: Option<Parent>, body: &[u8]) -> S3Result<Temporar
     let seconds = seconds.filter(|seconds| (least..=most).contains(seconds));
     let seconds =
         seconds.ok_or_else(|| invalid(format!("DurationSeconds must be a number from {least} to {most}")))?;
-    // MinIO's clients send none.
+    // MinIO clients omit the session name.
     let session = parameters
         .remove("RoleSessionName")
         .unwrap_or_else(|| "unnamed".to_owned());
@@ -162,7 +168,8 @@ fn wanted(call: &Call, parent: Option<Parent>, body: &[u8]) -> S3Result<Temporar
         )));
     }
     let policy = parameters.remove("Policy").as_deref().map(policy).transpose()?;
-    // It may be meant to take rights away. SDKs send a list that is empty as a name without a value.
+    // Reject unknown parameters, which may be intended to restrict permissions. Empty values are
+    // allowed because SDKs encode empty lists that way.
     parameters.retain(|name, value| !value.is_empty() && !IGNORED.contains(&name.as_str()));
     if let Some(name) = parameters.keys().next() {
         return Err(invalid(format!(
@@ -179,7 +186,7 @@ fn wanted(call: &Call, parent: Option<Parent>, body: &[u8]) -> S3Result<Temporar
     })
 }
 
-/// Those of the query and of the body: both are signed, and a policy counts wherever it stands.
+/// Merges the query and body parameters. Both are signed, and a policy in either must be enforced.
 fn parameters(query: &str, body: &[u8]) -> S3Result<BTreeMap<String, String>> {
     let (body, mut parameters) = (String::from_utf8_lossy(body), BTreeMap::new());
     for pair in query
@@ -199,7 +206,7 @@ fn parameters(query: &str, body: &[u8]) -> S3Result<BTreeMap<String, String>> {
 }
 
 fn policy(text: &str) -> S3Result<Policy> {
-    // `>`: exactly the limit is allowed.
+    // The limit is inclusive.
     if text.len() > limits::TEMPORARY_KEY_POLICY_BYTES_MAX {
         return Err(policy_too_large());
     }
@@ -229,7 +236,7 @@ async fn audit(call: &Call, asker: Principal, key: Option<&TemporaryKey>) -> S3R
     Ok(())
 }
 
-/// The answer. Nothing in it has letters that XML would want escaped.
+/// Issues the credentials and builds the response document. No value needs XML escaping.
 fn issued(call: &Call, key: &TemporaryKey) -> String {
     let made = key.issue(call.api.region.context().access.rules.auth_key.as_deref());
     format!(

@@ -1,4 +1,4 @@
-//! Temporary keys: most of these tests are faults that MinIO, Ceph or SeaweedFS have had.
+//! Tests of temporary credentials. Most reproduce bugs found in MinIO, Ceph or SeaweedFS.
 
 use std::time::{Duration, SystemTime};
 
@@ -29,7 +29,9 @@ fn hash(text: &str) -> String {
     hex::encode(digest(&SHA256, text.as_bytes()).as_ref())
 }
 
-/// Asks STS as SDKs do, which do not send the hash that they have signed. `headers` are sorted, and come behind `x-amz-date`.
+/// Sends an STS request that, like those from SDKs, omits the signed payload hash.
+///
+/// `headers` must be in order and must sort after `x-amz-date`.
 async fn ask_sts(
     node: &Assembly,
     key: &str,
@@ -58,7 +60,7 @@ async fn ask_sts(
     send(node, &format!("POST /?{query}"), &headers, sent.to_owned()).await
 }
 
-/// Asks for a temporary key; `more` are parameters.
+/// Calls `AssumeRole` with the additional form parameters in `more`.
 async fn assume(node: &Assembly, key: &str, more: &str) -> Answer {
     let body = format!("{ASSUME}&{more}");
     ask_sts(node, key, "", &[], [&body, &body]).await
@@ -68,7 +70,7 @@ fn policy_parameter(text: &str) -> String {
     format!("Policy={}", utf8_percent_encode(text, PLAIN))
 }
 
-/// A policy that allows one thing, as a parameter.
+/// Returns a `Policy` parameter that allows one action on one resource.
 fn allowing(action: &str, resource: &str) -> String {
     let statement =
         json!({"Effect": "Allow", "Action": action, "Resource": format!("arn:aws:s3:::{resource}")});
@@ -81,7 +83,7 @@ async fn ask(node: &Assembly, key: &str, target: &str, body: &str) -> Answer {
 }
 
 struct Temporary {
-    /// `ID.SECRET`, as other keys in tests.
+    /// Credentials in the form `ID.SECRET`.
     key: String,
     token: String,
 }
@@ -126,7 +128,7 @@ async fn a_temporary_key_signs_headers_addresses_and_forms_until_it_expires() {
     let now = SystemTime::now();
     let put = async |name: &str| {
         let target = format!("PUT /photos/{name}");
-        // Both would be good for longer than the key is.
+        // The presigned URL and the form both expire later than the credentials.
         let address = presigned(
             key,
             &format!("{target}?X-Amz-Security-Token={token}"),
@@ -229,7 +231,7 @@ async fn its_policy_holds_for_all_that_a_request_does() {
             .await
             .expect(status);
     }
-    // That there is no such object hears only who may list.
+    // Only clients with list permission may learn that an object is missing.
     for target in [
         "PUT /new",
         "PUT /photos?policy=",
@@ -238,7 +240,7 @@ async fn its_policy_holds_for_all_that_a_request_does() {
     ] {
         denied(&temporary.call(node, target).await);
     }
-    // The library gets these twice.
+    // These requests are normalized and passed to the S3 library a second time.
     let odd_date = [("expires", "never")];
     denied(&temporary.send(node, "PUT /photos/secret", &odd_date, "").await);
     temporary
@@ -288,7 +290,7 @@ async fn a_temporary_key_ends_with_the_secret_that_it_was_made_with() {
     let new = guarded
         .secret(&format!("{path}/rotate?overlap_seconds=60"), 200)
         .await;
-    // A thief has the old one, and must not get over to the new one.
+    // A stolen old secret must not yield credentials that outlive the rotation.
     let meanwhile = Temporary::new(node, &old, "").await;
     let after = Temporary::new(node, &new, "").await;
     for temporary in [&before, &meanwhile, &after] {
@@ -354,7 +356,7 @@ async fn nobody_on_the_way_takes_the_policy_out_of_a_request() {
     let changed = ask_sts(node, &admin, "", &[], [&signed, ASSUME]).await;
     refused(&changed, 403, "SignatureDoesNotMatch");
     let key = admin.split_once('.').unwrap();
-    // The last one is signed for S3.
+    // The last hash is correct, but the request is signed for S3 instead of STS.
     for hash in [UNSIGNED, hash(&signed).as_str(), hash(ASSUME).as_str()] {
         let answer = send_signed(node, key, "POST /", &[], (hash, ASSUME)).await;
         denied(&answer);

@@ -1,4 +1,4 @@
-//! Tags of objects, and what tags may be.
+//! Object tagging operations and tag validation.
 
 use s3s::dto::{
     DeleteObjectTaggingInput, DeleteObjectTaggingOutput, GetObjectTaggingInput, GetObjectTaggingOutput,
@@ -16,17 +16,17 @@ use crate::model::ids::Key;
 use crate::model::policy::Permission;
 use crate::model::request::{Operation, Precondition};
 
-/// As S3 has it.
+/// Maximum number of tags per object, as in S3.
 pub(super) const OBJECT_TAGS_MAX: usize = 10;
-/// The same of a bucket.
+/// Maximum number of tags per bucket, as in S3.
 pub(super) const BUCKET_TAGS_MAX: usize = 50;
 const TAG_CHARACTERS_MAX: usize = 128;
 const VALUE_CHARACTERS_MAX: usize = 256;
 
-/// Tags that may be set, in one order, whatever the client's was.
+/// Validates a tag set and sorts it by key.
 ///
 /// # Errors
-/// 400.
+/// 400 if there are more than `most` tags, or a tag is invalid or duplicated.
 pub(super) fn checked(tags: TagSet, most: usize) -> Result<Vec<(String, String)>, S3Error> {
     let tags = tags.into_iter();
     let tags = tags.map(|tag| (tag.key.unwrap_or_default(), tag.value.unwrap_or_default()));
@@ -58,10 +58,10 @@ pub(super) fn checked(tags: TagSet, most: usize) -> Result<Vec<(String, String)>
     Ok(tags)
 }
 
-/// Tags of an object in the header `x-amz-tagging`, which are encoded as in a form.
+/// Parses the form-encoded tags of an `x-amz-tagging` header.
 ///
 /// # Errors
-/// 400.
+/// 400 if the tags are invalid.
 pub(super) fn in_header(text: Option<&str>) -> Result<Vec<(String, String)>, S3Error> {
     let pairs = text
         .unwrap_or_default()
@@ -77,10 +77,10 @@ pub(super) fn in_header(text: Option<&str>) -> Result<Vec<(String, String)>, S3E
     checked(tags.collect(), OBJECT_TAGS_MAX)
 }
 
-/// Refuses tags of a new object that whoever writes it may not give it.
+/// Checks that the caller may set these tags on a new object.
 ///
 /// # Errors
-/// 403.
+/// 403 if the caller does not have `s3:PutObjectTagging`.
 pub(super) fn check_new(
     call: &Call,
     (bucket, key): (&OpenBucket, &Key),
@@ -111,7 +111,7 @@ pub(super) fn check_readable(
     call.check_found(&context, (&bucket.name, key), view)
 }
 
-/// The version that whoever asks means.
+/// Resolves the object version that a tagging or ACL request targets.
 pub(super) async fn tagged(
     call: &Call,
     bucket: &OpenBucket,
@@ -124,10 +124,10 @@ pub(super) async fn tagged(
     Ok((key, view))
 }
 
-/// Says something of a version beside what was written.
+/// Updates the tags or ACL of an existing version.
 ///
 /// # Errors
-/// 404 where it has gone meanwhile.
+/// 404 if the version was concurrently removed.
 pub(super) async fn change(
     call: &Call,
     bucket: &OpenBucket,

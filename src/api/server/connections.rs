@@ -26,7 +26,7 @@ const ANONYMOUS_WEIGHT: usize = 4;
 pub struct ConnectionLimits {
     /// Maximum number of connections that are served.
     pub all: usize,
-    /// Maximum number of those from one client address.
+    /// Maximum number of served connections per client address.
     pub per_address: usize,
     /// Maximum number of further connections that wait for their first request.
     pub overflow: usize,
@@ -368,8 +368,8 @@ impl Connection {
         table.set_buffered_bytes(self.number, |before| before + bytes);
     }
 
-    /// Records that the client has sent unusually much before it could be authenticated. Buffers
-    /// do not shrink, so the connection is closed after the response.
+    /// Records that the client sent an unusually large amount of data before authentication.
+    /// Buffers do not shrink, so the connection is closed after the response.
     pub(crate) fn hold_large_head(&self) {
         self.progress.end();
         self.hold_buffer(limits::HEAD_BYTES_MAX);

@@ -1,8 +1,8 @@
-//! The sockets of the HTTP surface: accepts connections of clients, bounds how many there are and for how long each may stand still,
-//! and hands their requests on.
+//! The HTTP server. Accepts client connections, enforces connection limits and timeouts, and passes
+//! requests to a handler.
 //!
-//! HTTP/1.1 alone: what HTTP/2 is good for, many requests on one connection, is done by the balancers in front. With TLS or without it,
-//! by one way. Knows nothing of data. Limits of single requests are those of the surface.
+//! Only HTTP/1.1 is supported; HTTP/2 multiplexing is left to load balancers. TLS and plaintext
+//! connections share one code path. Per-request limits and all data handling belong to the handler.
 
 mod connections;
 mod progress;
@@ -44,7 +44,7 @@ use socket::Socket;
 pub use connections::ConnectionLimits;
 pub(crate) use connections::{Connection, Owner};
 
-/// How often a server that ends looks whether all answers are written.
+/// Interval between checks for in-flight responses during shutdown.
 const FINISH_POLL: Duration = Duration::from_millis(10);
 
 /// The running server of a node.
@@ -56,7 +56,7 @@ pub struct Server {
 }
 
 impl Server {
-    /// Serves what comes to `listener`: HTTPS with `tls`, and plain HTTP without it.
+    /// Starts serving `listener`: HTTPS if `tls` is set, and plain HTTP otherwise.
     pub fn start<A, F>(
         listener: TcpListener,
         limits: ConnectionLimits,
@@ -78,29 +78,30 @@ impl Server {
         }
     }
 
-    /// Other limits from now on.
+    /// Replaces the connection limits.
     pub fn set_limits(&self, limits: ConnectionLimits) {
         self.connections.set_limits(limits);
     }
 
-    /// The server is about to stop. Each connection is closed after its next answer, which says so: its client goes elsewhere before
-    /// it could send a request to a node that is gone.
+    /// Starts draining before shutdown. The next response on each connection has
+    /// `Connection: close`, so clients move to another node before this one stops.
     pub fn leave(&self) {
         self.connections.leave();
     }
 
-    /// No connection is accepted any more, and each ends with its next answer.
+    /// Stops accepting connections. Each open connection closes after its next response.
     pub fn stop(&self) {
         self.leave();
         self.stop.notify_one();
     }
 
-    /// Ends all connections: those with an answer under way when it is written, or at the deadline.
+    /// Stops the server and closes all connections once in-flight responses are written, or at
+    /// `deadline`.
     pub async fn finish(mut self, deadline: Instant) {
         self.stop();
         if timeout_at(deadline, &mut self.task).await.is_err() {
             self.task.abort();
-            // Aborted or finished: both are the end.
+            // The task has stopped, whether it finished or was aborted.
             let _ = self.task.await;
         }
     }
@@ -116,7 +117,7 @@ async fn serve<A, F>(
     A: Fn(Request<Body>) -> F + Clone + Send + 'static,
     F: Future<Output = Response<Body>> + Send + 'static,
 {
-    // Ends them all when it is dropped.
+    // Dropping the set aborts all connection tasks.
     let mut served = JoinSet::new();
     let mut has_failed = false;
     loop {
@@ -138,7 +139,7 @@ async fn serve<A, F>(
             }
             Err(error) if is_of_one_connection(&error) => {}
             Err(error) => {
-                // Once, and not for each attempt.
+                // Log only the first of consecutive failures.
                 if !has_failed {
                     tracing::error!(%error, "cannot accept HTTP connections: raise the open file limit (ulimit -n)");
                 }
@@ -153,7 +154,7 @@ async fn serve<A, F>(
     }
 }
 
-/// The client has gone before it was accepted.
+/// Returns whether an accept error only means that the client already disconnected.
 fn is_of_one_connection(error: &io::Error) -> bool {
     matches!(
         error.kind(),
@@ -161,7 +162,7 @@ fn is_of_one_connection(error: &io::Error) -> bool {
     )
 }
 
-/// Serves one connection to its end.
+/// Serves one connection until it closes.
 async fn connection<A, F>(
     mut stream: TcpStream,
     address: SocketAddr,
@@ -172,7 +173,7 @@ async fn connection<A, F>(
     A: Fn(Request<Body>) -> F + Send + 'static,
     F: Future<Output = Response<Body>> + Send + 'static,
 {
-    // Answers are small and must not wait for an acknowledgement of the packet before.
+    // Disable Nagle's algorithm, which would delay small responses.
     if let Err(error) = stream.set_nodelay(true) {
         tracing::debug!(%error, "TCP_NODELAY could not be set");
     }
@@ -190,7 +191,7 @@ async fn connection<A, F>(
         }
     }
     let begun = match tls {
-        // Apart, so that plain connections need no memory for it.
+        // Boxed so that plaintext connections do not allocate handshake state.
         Some(tls) => Box::pin(begin_tls(stream, tls)).await,
         None => Ok(Begun {
             stream: HttpStream::Plain(stream),
@@ -260,17 +261,17 @@ pub(crate) fn claim_connection(extensions: &Extensions, owner: Owner) -> Result<
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct CountedResponse;
 
-/// What a connection begins with.
+/// A stream that is ready for HTTP, after any TLS handshake.
 struct Begun {
     stream: HttpStream,
-    /// It came in plain HTTP to a port of HTTPS, and is only told so.
+    /// Whether the client sent plain HTTP to an HTTPS port. It receives only an error.
     is_misdirected: bool,
 }
 
-/// Does the handshake, for which a client gets little time.
+/// Performs the TLS handshake with a short timeout.
 async fn begin_tls(stream: TcpStream, tls: Arc<ServerConfig>) -> io::Result<Begun> {
     let handshake = async {
-        // A handshake begins with the byte 22, a request with a letter.
+        // A TLS handshake starts with byte 22, and an HTTP request starts with a letter.
         let mut first = [0];
         stream.peek(&mut first).await?;
         let is_misdirected = first[0].is_ascii_alphabetic();
@@ -326,7 +327,8 @@ where
         }
     });
     let socket = TokioIo::new(Socket::new(begun.stream, Arc::clone(place)));
-    // How long a head may take is looked after elsewhere, with all else that a connection may wait for: no timer for each request.
+    // `ConnectionTimeout` enforces the header timeout with all other connection timeouts, which
+    // avoids a timer per request.
     let http = http1::Builder::new()
         .header_read_timeout(None)
         .max_header_size(limits::HEAD_BYTES_MAX)
@@ -337,7 +339,7 @@ where
     }
 }
 
-/// Drives a connection to its end, or until it has stood still for too long.
+/// Drives a connection until it closes or times out.
 async fn while_it_moves(
     mut http: Pin<&mut impl Future<Output = hyper::Result<()>>>,
     place: &Connection,

@@ -1,6 +1,7 @@
-//! What a connection is doing, and whether it does it for too long.
+//! Tracks each connection's stage and enforces its timeouts.
 //!
-//! Written for each request, so as cheap as it can be: no clock is read. Who looks from time to time notes when something has changed.
+//! The state is updated on every request, so updates never read the clock. A periodic check records
+//! when it first observed each change.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -15,16 +16,16 @@ use tokio::time::Instant;
 
 use crate::model::limits;
 
-/// What a connection is doing.
+/// The stage of a connection's request cycle.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Stage {
-    /// Nothing of a next request is here.
+    /// Waiting for the first byte of the next request.
     Idle,
-    /// Some of the head of a request is here.
+    /// Reading a request head.
     Head,
-    /// The request is worked on; its body may still be on its way.
+    /// Handling a request, whose body may still be arriving.
     Answering,
-    /// The answer is being written.
+    /// Writing the response.
     Writing,
 }
 
@@ -40,15 +41,16 @@ impl Stage {
 /// State of one connection. Only its own task writes it, except for `is_last`.
 #[derive(Debug, Default)]
 pub(super) struct Progress {
-    /// How many changes of its stage there were, and in the lowest bits the stage: another number after each.
+    /// The stage in the low bits and a transition counter in the rest, so every transition changes
+    /// the value.
     changes: AtomicU32,
     written_bytes: AtomicU64,
     is_last: AtomicBool,
-    /// Nothing more of the answer is to be written than what was handed over.
+    /// Whether hyper has consumed the whole response body.
     is_made: AtomicBool,
-    /// The first line of the request was read, and has no `#`.
+    /// Whether the request line was read completely and contains no `#`.
     is_whole: AtomicBool,
-    /// There was a `#` in something that the client has sent.
+    /// Whether any data received on this connection contained a `#`.
     has_fragment: AtomicBool,
     /// The connection is above the limit, so it is closed after the response.
     is_overflow: AtomicBool,
@@ -71,7 +73,7 @@ impl Progress {
         self.changes.store(changes, Ordering::Relaxed);
     }
 
-    /// Bytes have come; whether they are the first of a request.
+    /// Records that bytes were received. Returns whether they start a new request.
     pub(super) fn note_read(&self) -> bool {
         let is_first = self.stage() == Stage::Idle;
         if is_first {
@@ -80,18 +82,19 @@ impl Progress {
         is_first
     }
 
-    /// There is no `#` in the first line of the next request.
+    /// Records that the next request line contains no `#`.
     pub(super) fn note_whole(&self) {
         self.is_whole.store(true, Ordering::Relaxed);
     }
 
-    /// There is a `#` somewhere.
+    /// Records that the received data contains a `#`.
     pub(super) fn note_fragment(&self) {
         self.has_fragment.store(true, Ordering::Relaxed);
     }
 
-    /// The head of a request is here; whether its target may have had a fragment, which the HTTP library has thrown away. Of a
-    /// request that came behind another one nobody has seen the first line.
+    /// Records that a request head is complete. Returns whether the target may have had a fragment,
+    /// which hyper discards. The request line of a pipelined request is not inspected, so any `#`
+    /// on the connection counts.
     pub(super) fn begin_answer(&self) -> bool {
         self.enter(Stage::Answering);
         self.is_dispatched.store(true, Ordering::Relaxed);
@@ -100,7 +103,7 @@ impl Progress {
         !is_whole && self.has_fragment.load(Ordering::Relaxed)
     }
 
-    /// Its answer begins. The body tells when there is no more of it.
+    /// Enters the writing stage, and wraps `body` to detect when it is fully consumed.
     pub(super) fn begin_write(self: Arc<Self>, body: Body) -> AnswerBody {
         self.is_made.store(false, Ordering::Relaxed);
         self.enter(Stage::Writing);
@@ -150,12 +153,12 @@ impl Progress {
         self.is_overflow.load(Ordering::Relaxed)
     }
 
-    /// Whether a request is worked on or answered.
+    /// Returns whether a request is being handled or its response is being written.
     pub(super) fn is_answering(&self) -> bool {
         matches!(self.stage(), Stage::Answering | Stage::Writing)
     }
 
-    /// The connection ends with its next answer.
+    /// Marks the connection to close after its next response.
     pub(super) fn end(&self) {
         self.is_last.store(true, Ordering::Relaxed);
     }
@@ -165,7 +168,8 @@ impl Progress {
     }
 }
 
-/// The body of an answer. The HTTP library drops it once it has all of it.
+/// A response body that records its completion on drop. hyper drops a body once it has consumed all
+/// of it.
 #[derive(Debug)]
 pub(super) struct AnswerBody {
     body: Body,
@@ -198,7 +202,7 @@ impl hyper::body::Body for AnswerBody {
     }
 }
 
-/// What was seen of a connection when it was last looked at, and since when it is like that.
+/// Timeout state of a connection: the last observed progress and when it was first observed.
 #[derive(Debug)]
 pub(super) struct ConnectionTimeout {
     changes: u32,
@@ -215,7 +219,8 @@ impl ConnectionTimeout {
         }
     }
 
-    /// Whether the connection has stood still for too long. Working on a request has limits of its own.
+    /// Returns whether the connection has stalled for too long. Request handlers have separate
+    /// timeouts.
     pub(super) fn is_over(&mut self, progress: &Progress, now: Instant, idle_max: Duration) -> bool {
         let changes = progress.changes.load(Ordering::Relaxed);
         let written_bytes = progress.written_bytes.load(Ordering::Relaxed);
@@ -255,7 +260,8 @@ mod tests {
 
     const IDLE: Duration = Duration::from_secs(75);
 
-    /// Whether it is over after so many seconds, looked at each second, where `each_second` happens.
+    /// Returns whether the connection times out within `seconds`. Runs `each_second` and checks the
+    /// timeout once per second.
     fn over_after(progress: &Progress, seconds: u64, each_second: impl Fn(&Progress)) -> bool {
         let begun = Instant::now();
         let mut timeout = ConnectionTimeout::new(begun);

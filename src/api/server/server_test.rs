@@ -1,4 +1,4 @@
-//! Tests of connections: who is served, who is told what, and who is given up.
+//! Tests of HTTP connection handling: malformed requests, limits, TLS and shutdown.
 
 use std::convert::Infallible;
 use std::net::IpAddr;
@@ -23,7 +23,8 @@ use crate::model::network::IpNetwork;
 use crate::transport::https::test_certificate::TestCertificate;
 use crate::transport::https::{HttpStream, http_client};
 
-/// Answers each request with its path, those for `/slow` after a moment, and those for `/echo` with their body.
+/// Starts a server that responds with the request path. `/slow` responds after a delay, and `/echo`
+/// returns the request body.
 async fn start(all: usize) -> (Server, std::net::SocketAddr) {
     start_with(all, None).await
 }
@@ -57,7 +58,7 @@ async fn start_with(all: usize, tls: Option<Arc<ServerConfig>>) -> (Server, std:
     (server, address)
 }
 
-/// Sends something and reads until the server closes the connection.
+/// Sends raw bytes and reads until the server closes the connection.
 async fn exchange(address: std::net::SocketAddr, request: &[u8]) -> String {
     let mut connection = TcpStream::connect(address).await.unwrap();
     connection.write_all(request).await.unwrap();
@@ -66,7 +67,7 @@ async fn exchange(address: std::net::SocketAddr, request: &[u8]) -> String {
     answer
 }
 
-/// The problem in an answer.
+/// Parses the problem details from a raw HTTP response.
 fn problem(answer: &str) -> Value {
     let (head, body) = answer.split_once("\r\n\r\n").unwrap();
     assert!(head.contains("application/problem+json"), "{answer}");
@@ -119,7 +120,7 @@ async fn what_is_no_request_is_told_so_as_all_errors_are() {
     let mut status = [0; 12];
     connection.read_exact(&mut status).await.unwrap();
     assert_eq!(&status, b"HTTP/1.1 200");
-    // Also behind a request that is one.
+    // Malformed input after a valid request is rejected too.
     let answer = exchange(address, b"GET /a HTTP/1.1\r\n\r\nnonsense\r\n\r\n").await;
     assert!(
         answer.starts_with("HTTP/1.1 200 OK") && answer.contains("HTTP/1.1 400 "),
@@ -131,7 +132,7 @@ async fn what_is_no_request_is_told_so_as_all_errors_are() {
 async fn a_target_is_not_cut_off_in_silence() {
     let (_server, address) = start(10).await;
     let mut connection = TcpStream::connect(address).await.unwrap();
-    // In two pieces, and the next request is another one.
+    // The target arrives in two pieces.
     connection.write_all(b"PUT /or").await.unwrap();
     tokio::time::sleep(Duration::from_millis(50)).await;
     connection.write_all(b"der#1 HTTP/1.1\r\n\r\n").await.unwrap();
@@ -141,7 +142,7 @@ async fn a_target_is_not_cut_off_in_silence() {
     let good = b"GET /a HTTP/1.1\r\nX: #\r\nConnection: close\r\n\r\n";
     let answer = exchange(address, good).await;
     assert!(answer.starts_with("HTTP/1.1 200"), "{answer}");
-    // Also behind an empty line.
+    // A leading empty line does not hide the `#`.
     for request in [
         &b"GET /a#b HTTP/1.1\r\n\r\n"[..],
         b"\r\nGET /a#b HTTP/1.1\r\n\r\n",
@@ -149,7 +150,7 @@ async fn a_target_is_not_cut_off_in_silence() {
         let answer = exchange(address, request).await;
         assert!(problem(&answer)["detail"].as_str().unwrap().contains("'%23'"));
     }
-    // And behind another request.
+    // Pipelining does not hide the `#` either.
     let answer = exchange(address, b"GET /a HTTP/1.1\r\n\r\nGET /b#c HTTP/1.1\r\n\r\n").await;
     assert!(answer.starts_with("HTTP/1.1 200"), "{answer}");
     assert!(
@@ -185,7 +186,7 @@ async fn who_is_one_too_many_is_told_so() {
     let answer = exchange(address, request).await;
     assert_eq!(problem(&answer)["code"], "overloaded");
     assert!(answer.contains("retry-after: 1"), "{answer}");
-    // Who only asks how the node is gets its answer, and no other one.
+    // Health and metrics probes are still served, but only once per connection.
     for path in ["/health/live", "/metrics"] {
         let twice = format!("GET {path} HTTP/1.1\r\n\r\n").repeat(2);
         let answer = exchange(address, twice.as_bytes()).await;
@@ -195,12 +196,12 @@ async fn who_is_one_too_many_is_told_so() {
             "{answer}"
         );
     }
-    // Also who has much to send, more than the system's buffers take, gets to read it.
+    // A client whose upload exceeds the socket buffers still receives the rejection.
     let mut upload = b"PUT /a HTTP/1.1\r\nContent-Length: 12000000\r\n\r\n".to_vec();
     upload.resize(upload.len() + 12_000_000, b'x');
     assert_eq!(problem(&exchange(address, &upload).await)["code"], "overloaded");
     drop(first);
-    // That it has gone is noticed a moment later.
+    // The server detects the closed connection asynchronously.
     let request = b"GET /a HTTP/1.1\r\nConnection: close\r\n\r\n";
     while !exchange(address, request).await.starts_with("HTTP/1.1 200") {}
 }
@@ -211,7 +212,7 @@ async fn a_server_that_ends_finishes_its_answers_and_closes_what_is_idle() {
     let mut idle = TcpStream::connect(address).await.unwrap();
     let mut busy = TcpStream::connect(address).await.unwrap();
     busy.write_all(b"GET /slow HTTP/1.1\r\n\r\n").await.unwrap();
-    // Until both are served.
+    // Wait until the server has accepted both connections.
     exchange(address, b"GET /a HTTP/1.1\r\nConnection: close\r\n\r\n").await;
     server.finish(Instant::now() + Duration::from_secs(60)).await;
     let mut answer = String::new();
@@ -241,7 +242,7 @@ async fn a_port_of_https_takes_requests_of_any_size_and_tells_others_how_to_ask(
         problem(&answer)["detail"].as_str().unwrap().contains("https://"),
         "{answer}"
     );
-    // What is neither is closed, perhaps with an alert of TLS.
+    // Input that is neither TLS nor HTTP closes the connection, possibly with a TLS alert.
     let mut garbage = TcpStream::connect(address).await.unwrap();
     garbage.write_all(&[0; 100]).await.unwrap();
     let mut answer = Vec::new();

@@ -1,7 +1,8 @@
-//! The socket of a connection, as the HTTP library reads and writes it: notes progress, and puts words into the library's own refusals.
+//! The socket wrapper that hyper reads and writes. Records connection progress and adds problem
+//! bodies to the errors that hyper generates.
 //!
-//! The library also takes what stands behind a `#` for no part of the target, and says nothing: a key that a client forgot to encode
-//! would be cut there, and another record written. So it is looked for here.
+//! Also detects `#` in request targets. hyper silently discards fragments, so a key with an
+//! unencoded `#` would be truncated and the wrong record written.
 
 use std::io::{self, IoSlice};
 use std::pin::Pin;
@@ -23,11 +24,11 @@ pub(super) struct Socket {
     /// Bytes read so far of the next request head.
     head_bytes: usize,
     has_large_head: bool,
-    /// How much of the first line of a request was read; none once it has ended.
+    /// Bytes read so far of the request line. `None` once the line has ended.
     first_line_bytes: Option<usize>,
-    /// What is left to write of the answer to what is no request.
+    /// Unwritten remainder of the response to a malformed request.
     refusal: Option<Bytes>,
-    /// How many bytes are still read and thrown away when the connection ends.
+    /// Remaining number of bytes to drain at shutdown.
     discarded_max: usize,
 }
 
@@ -44,7 +45,8 @@ impl Socket {
         }
     }
 
-    /// Writes what `explained` makes of the library's refusal. The library is told that its own bytes were written.
+    /// Writes hyper's error response with a problem body added. Reports the original length to
+    /// hyper.
     fn poll_refuse(&mut self, context: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
         let refusal = self.refusal.get_or_insert_with(|| explained(bytes));
         while !refusal.is_empty() {
@@ -57,7 +59,8 @@ impl Socket {
         Poll::Ready(Ok(bytes.len()))
     }
 
-    /// Only the first line after an answer is known to be one. What comes behind may be anything, and any `#` in it counts.
+    /// Scans received bytes for `#`. Only the first line after a response is known to be a request
+    /// line. Later data may contain pipelined requests, so any `#` in it is recorded.
     fn note_read(&mut self, read: &[u8]) {
         if read.is_empty() {
             return;
@@ -71,7 +74,7 @@ impl Socket {
         let Some(begun) = self.first_line_bytes else {
             return;
         };
-        // Empty lines may stand in front of it (RFC 9112, 2.2).
+        // Empty lines may precede the request line (RFC 9112, 2.2).
         let read = if begun == 0 { read.trim_ascii_start() } else { read };
         let end = read.iter().position(|byte| *byte == b'\n');
         let line = &read[..end.unwrap_or(read.len())];
@@ -99,7 +102,7 @@ impl Socket {
     }
 }
 
-/// What the library answers by itself has no body. It gets one as all errors have.
+/// Adds a problem body to an error response that hyper generated.
 fn explained(refusal: &[u8]) -> Bytes {
     let head = String::from_utf8_lossy(refusal);
     let problem = match head.split(' ').nth(1) {
@@ -159,7 +162,7 @@ impl AsyncWrite for Socket {
         bytes: &[u8],
     ) -> Poll<io::Result<usize>> {
         if !self.connection.progress.is_answering() {
-            // Nobody was handed a request: it was none.
+            // No request was dispatched, so hyper is rejecting a malformed request.
             return self.poll_refuse(context, bytes);
         }
         let written = Pin::new(&mut self.stream).poll_write(context, bytes);
@@ -196,7 +199,8 @@ impl AsyncWrite for Socket {
 
     fn poll_shutdown(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
         ready!(Pin::new(&mut self.stream).poll_shutdown(context))?;
-        // Who is still sending would find its connection reset instead of an answer.
+        // Drain the input, or a client that is still sending would get a reset instead of the
+        // response.
         while self.discarded_max > 0 {
             let mut discarded = [0; 4096];
             let mut buffer = ReadBuf::new(&mut discarded);

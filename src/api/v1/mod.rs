@@ -1,4 +1,4 @@
-//! Version 1 of the HTTP contract: what clients do with their data (`/v1/data`), and operators with the cluster (`/v1/cluster`).
+//! Version 1 of the HTTP API: data access (`/v1/data`) and cluster administration (`/v1/cluster`).
 
 pub(super) mod cluster;
 pub(super) mod data;

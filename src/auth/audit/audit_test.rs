@@ -1,4 +1,4 @@
-//! Tests of the audit log on real files: what `verify` finds, what a crash and a full disk do.
+//! Tests of the audit log on real files: tamper detection, crash recovery and full disks.
 
 use std::os::unix::fs::PermissionsExt as _;
 
@@ -18,7 +18,8 @@ fn call(action: &str, resource: &str) -> Call {
     }
 }
 
-/// A log in a folder; each of its files ends with the batch that makes it larger than `file_bytes_max`.
+/// An audit log in a temporary directory. Files rotate after the batch that exceeds
+/// `file_bytes_max`.
 struct Fixture {
     folder: TempDir,
     file_bytes_max: u64,
@@ -65,7 +66,8 @@ impl Fixture {
         verify(self.folder.path(), Some(&self.auth_key), heads).unwrap()
     }
 
-    /// Changes a file, asks what is found with `auth.key` and without it, and puts the file back.
+    /// Modifies a file, verifies the log and restores the file. Returns the first finding with and
+    /// without `auth.key`.
     fn findings_after(&self, path: &Path, heads: &[String], change: impl Fn(&str) -> String) -> [String; 2] {
         let before = fs::read_to_string(path).unwrap();
         let changed = change(&before);
@@ -78,7 +80,7 @@ impl Fixture {
     }
 }
 
-/// The same lines in another order.
+/// Returns the lines of `text` at the indexes in `order`.
 fn in_order(text: &str, order: &[usize]) -> String {
     let lines: Vec<&str> = text.split_inclusive('\n').collect();
     order.iter().map(|place| lines[*place]).collect()
@@ -117,7 +119,8 @@ async fn what_somebody_changes_removes_moves_or_cuts_off_is_found() {
             assert!(finding.contains(found), "{found:?}: {finding}");
         }
     }
-    // Nothing comes after the last line: without auth.key only the other nodes know what it was.
+    // No later line holds the hash of the last line. Without auth.key, only the heads stored on
+    // other nodes reveal a change to it.
     let change = |text: &str| text.replace("kim", "tim");
     let [with_key, without] = fixture.findings_after(path, &[], change);
     assert!(
@@ -145,7 +148,8 @@ async fn a_log_of_several_files_is_whole_and_old_ones_go_when_the_log_has_said_s
     assert!(report.findings[0].contains("starts with line 2"), "{report:?}");
     fs::write(&first, kept).unwrap();
 
-    // What begins the second file must be older than a year: at noon it is as old as that.
+    // A file expires once the next file's first line is more than a year old. In the first
+    // iteration, that line is exactly a year old.
     let year = AuditOptions::default().keep;
     for (now, first) in [(NOON.plus(year + DAY), 1), (NOON.plus(year + DAY * 2), 2)] {
         log.requested(now, &call("link.resume", "eu-west")).await.unwrap();
@@ -289,9 +293,9 @@ fn golden_text_of_a_line_that_other_tools_can_check() {
         \"outcome\":\"requested\",\"previous\":\"\"}";
     assert_eq!(text, expected);
     assert_eq!(serde_json::from_str::<Line>(&text).unwrap(), line);
-    // As `printf '' | sha256sum` has it.
+    // Matches the output of `printf '' | sha256sum`.
     assert!(line::hash(b"").starts_with("e3b0c44298fc1c14"));
-    // What strangers send is cut, between characters.
+    // Untrusted input is truncated at a character boundary.
     line.call.resource = "é".repeat(limits::AUDIT_TEXT_BYTES_MAX);
     line.call.shorten(limits::AUDIT_TEXT_BYTES_MAX);
     assert!(line.call.resource.len() <= limits::AUDIT_TEXT_BYTES_MAX + '…'.len_utf8());

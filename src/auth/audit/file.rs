@@ -1,5 +1,6 @@
-//! The files of an audit log: `audit-N.jsonl`, where N is the number of the first line. The newest is written at its end, the others only go
-//! as a whole.
+//! Audit log files, named `audit-N.jsonl` where N is the sequence number of the first line.
+//!
+//! Lines are appended to the newest file. Older files are immutable and are deleted whole.
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, BufRead as _, BufReader, Write as _};
@@ -16,7 +17,7 @@ use crate::model::ids::NodeId;
 use crate::model::limits;
 use crate::ports::clock::wall_time_text;
 
-/// The files in a folder with the numbers of their first lines, oldest first.
+/// Lists the log files in a directory with their first sequence numbers, oldest first.
 pub(super) fn files(folder: &Path) -> io::Result<Vec<(u64, PathBuf)>> {
     let mut files = Vec::new();
     for entry in fs::read_dir(folder)? {
@@ -30,13 +31,13 @@ pub(super) fn files(folder: &Path) -> io::Result<Vec<(u64, PathBuf)>> {
     Ok(files)
 }
 
-/// Files in which all lines are older than a time, each with the number of its last line.
+/// Lists the files whose lines are all older than `time`, with their last sequence numbers.
 pub(super) fn expired_files(folder: &Path, time: &str) -> io::Result<Vec<(u64, PathBuf)>> {
     let files = files(folder)?;
     let mut expired = Vec::new();
     for pair in files.windows(2) {
         let ((_, path), (next, next_path)) = (&pair[0], &pair[1]);
-        // What begins the next file came later than all of this one.
+        // The first line of the next file is newer than every line in this file.
         let mut line = String::new();
         BufReader::new(File::open(next_path)?).read_line(&mut line)?;
         let is_older = serde_json::from_str::<Line>(&line).is_ok_and(|line| line.time.as_str() < time);
@@ -48,28 +49,28 @@ pub(super) fn expired_files(folder: &Path, time: &str) -> io::Result<Vec<(u64, P
     Ok(expired)
 }
 
-/// The newest file of a log.
+/// The active file of an audit log.
 pub(super) struct LogFile {
     folder: PathBuf,
     node: NodeId,
     file: File,
     bytes: u64,
-    /// Up to there the disk keeps room for it.
+    /// Offset up to which disk space is preallocated.
     reserved_bytes: u64,
-    /// The number of the next line.
+    /// Sequence number of the next line.
     next: u64,
-    /// The last line; none before the first one.
+    /// The last line, or `None` if the log is empty.
     last: Option<Vec<u8>>,
-    /// What was added and not written yet.
+    /// Buffered lines that have not been written yet.
     unwritten: Vec<u8>,
-    /// What a crash has left of a line; it was cut off.
+    /// Size of the partial line left by a crash and truncated on open.
     pub(super) torn_bytes: u64,
-    /// What lines are proven with.
+    /// Key used to authenticate lines.
     pub(super) auth_key: Option<Arc<AuthKey>>,
 }
 
 impl LogFile {
-    /// Goes on with a log, or begins it.
+    /// Opens the log for appending, creating it if necessary.
     pub(super) fn open(folder: &Path, node: NodeId) -> io::Result<Self> {
         fs::DirBuilder::new().recursive(true).mode(0o700).create(folder)?;
         let (mut files, mut torn_bytes) = (files(folder)?, 0);
@@ -85,14 +86,15 @@ impl LogFile {
             let (lines, torn) = text.split_at(end.map_or(0, |end| end + 1));
             torn_bytes += torn.len() as u64;
             if lines.is_empty() && !files.is_empty() {
-                // It was just begun. The one before goes on.
+                // The file was just created by a rotation. Continue with the previous file.
                 fs::remove_file(&path)?;
                 continue;
             }
             if !torn.is_empty() {
                 file.set_len(lines.len() as u64)?;
             }
-            // Whoever has written to a file must find it after a crash, and the folder in that of the node's data.
+            // Sync the directory and its parent so that both the file and the directory survive a
+            // crash.
             for folder in [Some(folder), folder.parent()].into_iter().flatten() {
                 File::open(folder)?.sync_all()?;
             }
@@ -117,13 +119,13 @@ impl LogFile {
         }
     }
 
-    /// The last line.
+    /// Returns the last line.
     pub(super) fn last(&self) -> Option<String> {
         let last = self.last.as_deref()?;
         Some(String::from_utf8_lossy(last).into_owned())
     }
 
-    /// Adds a line to what [`Self::write`] writes.
+    /// Buffers a line for the next [`Self::write`].
     pub(super) fn add(&mut self, time: WallTime, call: Call, outcome: String) {
         let line = Line {
             sequence: self.next,
@@ -140,13 +142,14 @@ impl LogFile {
         self.next += 1;
     }
 
-    /// Adds what the log says of itself.
+    /// Buffers an event about the log itself.
     pub(super) fn add_note(&mut self, time: WallTime, action: &str, count: u64) {
         self.add(time, Call::of_log(action, count), "noted".to_owned());
     }
 
-    /// Writes what was added. With `is_synced` that and all before it is on the disk then. After an error nobody knows what is there: the
-    /// log has to be opened again.
+    /// Writes the buffered lines. If `is_synced` is set, also makes all lines durable.
+    ///
+    /// After an error, the file's contents are unknown and the log must be reopened.
     pub(super) fn write(&mut self, is_synced: bool) -> io::Result<()> {
         self.file.write_all(&self.unwritten)?;
         self.bytes += self.unwritten.len() as u64;
@@ -158,12 +161,13 @@ impl LogFile {
         Ok(())
     }
 
-    /// Begins the next file where this one has so many bytes. After an error this one goes on.
+    /// Starts a new file if the current one has reached `bytes_max`. On error, the current file
+    /// stays active.
     pub(super) fn rotate(&mut self, bytes_max: u64) -> io::Result<()> {
         if self.bytes < bytes_max {
             return Ok(());
         }
-        // Else a crash could take lines before those of the next one.
+        // Sync first, or a crash could leave a gap before the next file's lines.
         self.file.sync_data()?;
         let path = path_of(&self.folder, self.next);
         let file = OpenOptions::new()
@@ -172,16 +176,17 @@ impl LogFile {
             .mode(0o600)
             .open(path)?;
         File::open(&self.folder)?.sync_all()?;
-        // Gives back what the disk kept for it. If that fails, it is a megabyte.
+        // Release the preallocated space. A failure wastes only a megabyte.
         let _ = self.file.set_len(self.bytes);
         (self.file, self.bytes, self.reserved_bytes) = (file, 0, 0);
         self.reserve();
         Ok(())
     }
 
-    /// Lets the disk keep room for what comes. Not all file systems can, and a full one has none: then there is what was left.
+    /// Preallocates disk space for future lines. This is best effort: if the file system is full or
+    /// does not support preallocation, only the existing reservation remains.
     fn reserve(&mut self) {
-        // `>=`: half of it is more than a batch of what admins do.
+        // Half of the reservation is more than enough for one batch of admin events.
         if self.reserved_bytes >= self.bytes + limits::AUDIT_RESERVE_BYTES / 2 {
             return;
         }

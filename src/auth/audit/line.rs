@@ -1,5 +1,8 @@
-//! A line of the audit log: JSON, with the hash of the line before it, and a proof where the node has the cluster's `auth.key`. Whoever
-//! changes, removes or moves one would have to write all later ones anew, and has to have that file to do so.
+//! The audit log line format.
+//!
+//! Each line is a JSON object that contains the hash of the previous line and, if the node has the
+//! cluster's `auth.key`, a proof (a MAC). To modify, remove or reorder a line, an attacker must
+//! rewrite all later lines, which requires that key.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -11,21 +14,23 @@ use crate::auth::AuthKey;
 use crate::model::ids::{NodeId, Tenant};
 use crate::wire::hex;
 
-/// What stands before the proof, which is the last field.
+/// The text that precedes the proof, which is always the last field.
 const PROOF: &str = ",\"proof\":\"";
 
-/// What somebody has asked of a node, in whatever protocol. Has no values, secrets or tokens.
+/// A protocol-independent description of a request. Never contains values, secrets or tokens.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct Call {
-    /// The id of a key; `operator` for a login made from `auth.key`, `stranger`, or `node` where the log speaks of itself.
+    /// The principal: an access key ID, `operator` for a login derived from `auth.key`, `stranger`
+    /// for an anonymous client, or `node` for events about the log itself.
     pub who: String,
-    /// What people call the key.
+    /// Human-readable name of the access key.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub name: Option<String>,
-    /// Whose key it is, where it is not one of the cluster. All other names are then those that this tenant has for things.
+    /// The tenant that owns the access key, if any. All other names are then relative to this
+    /// tenant.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub tenant: Option<Tenant>,
-    /// What a temporary key was called by whoever made it. `who` is then the key that he made it with.
+    /// Session name of temporary credentials. `who` is then the access key that issued them.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub session: Option<String>,
     /// The access key ID in a request that failed authentication. Any client can claim any ID.
@@ -34,25 +39,25 @@ pub struct Call {
     /// The S3 error code of the response.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub error: Option<String>,
-    /// Of the client, or of the balancer before it.
+    /// Address of the client, or of the load balancer that forwarded the request.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub address: Option<IpAddr>,
-    /// What the request says of where it has come from. Anybody can say that.
+    /// The origin addresses claimed by the request. Clients can forge this value.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub forwarded_for: Option<String>,
-    /// What is done, by a name that stays when paths change: `key.create`.
+    /// Stable action name that does not depend on the URL path, such as `key.create`.
     pub action: String,
-    /// To what; empty where the action says it.
+    /// Target of the action. Empty if the action implies it.
     pub resource: String,
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub parameters: BTreeMap<String, String>,
-    /// Names the request: all of its lines have the same. That of the trace, where it is part of one.
+    /// Request ID shared by all lines for the request. Traced requests use the trace ID.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub request: String,
 }
 
 impl Call {
-    /// What the log says of itself; `count` is what it is about.
+    /// Creates an event about the log itself, with `count` as its resource.
     pub(super) fn of_log(action: &str, count: u64) -> Self {
         Self {
             who: "node".to_owned(),
@@ -62,7 +67,8 @@ impl Call {
         }
     }
 
-    /// Cuts what strangers may have made long. All parameters together are one text: clients of S3 can send any number of them.
+    /// Truncates the fields that untrusted clients control. All parameters share one limit, because
+    /// S3 clients can send any number of them.
     pub(super) fn shorten(&mut self, bytes_max: usize) {
         for text in [&mut self.resource].into_iter().chain(&mut self.session) {
             cut(text, bytes_max);
@@ -89,36 +95,37 @@ impl Call {
 }
 
 fn cut(text: &mut String, bytes_max: usize) {
-    // `>`: exactly the limit is allowed.
+    // The limit is inclusive.
     if text.len() > bytes_max {
         text.truncate(text.floor_char_boundary(bytes_max));
         text.push('…');
     }
 }
 
-/// A line, without its proof.
+/// An audit log line, without its proof.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Line {
-    /// Counts from 1, without gaps.
+    /// Sequence number, starting at 1 and without gaps.
     pub sequence: u64,
-    /// RFC 3339.
+    /// Time of the event (RFC 3339).
     pub time: String,
     pub node: NodeId,
     #[serde(flatten)]
     pub call: Call,
-    /// `requested` before it is done, then the status of the answer; `noted` where the log speaks of itself.
+    /// `requested` before execution, the HTTP status afterwards, or `noted` for events about the
+    /// log itself.
     pub outcome: String,
-    /// SHA-256 of the line before, as it stands in the file without its end; empty in the first one.
+    /// SHA-256 of the previous line as stored, excluding the newline. Empty for the first line.
     pub previous: String,
 }
 
 impl Line {
-    /// The text, with a proof if there is a key for it.
+    /// Serializes the line, appending a proof if `auth_key` is available.
     pub(super) fn seal(&self, auth_key: Option<&AuthKey>) -> String {
         let mut text = serde_json::to_string(self).expect("a line is plain data with text keys");
         if let Some(auth_key) = auth_key {
             let proof = auth_key.prove(&text);
-            // It comes before the last brace.
+            // Insert the proof before the closing brace.
             text.truncate(text.len() - 1);
             text = text + PROOF + &proof + "\"}";
         }
@@ -126,14 +133,14 @@ impl Line {
     }
 }
 
-/// What a line was before its proof was added, and that; none where it has none.
+/// Splits a line into the authenticated text and its proof. Returns `None` if there is no proof.
 pub(super) fn proof_of(text: &str) -> Option<(String, &str)> {
     let (proven, proof) = text.strip_suffix("\"}")?.rsplit_once(PROOF)?;
-    // Else it is a parameter of that name.
+    // A quote means that the match was a request parameter named `proof`.
     (!proof.contains('"')).then(|| (format!("{proven}}}"), proof))
 }
 
-/// What the next line says of this one.
+/// Returns the hash that the next line stores in its `previous` field.
 pub(super) fn hash(line: &[u8]) -> String {
     hex::encode(digest(&SHA256, line).as_ref())
 }

@@ -1,8 +1,9 @@
-//! The audit log of a node: who has asked for what, from where, and what became of it. One line of JSON for each, in the folder `audit` of its
-//! data, which only a thread of its own writes.
+//! The per-node audit log, which records the principal, action, origin and outcome of requests. A
+//! dedicated thread writes one JSON line per event to `audit` in the data directory.
 //!
-//! What admins change is on the disk before it is done, and what cannot be logged is not done. Everything else may be left out where there is
-//! too much of it, which the log then says. [`verify()`] finds what somebody has changed in the files (decision 0035).
+//! Admin changes are logged durably before they are executed, and are rejected if they cannot be
+//! logged. Other events may be dropped under load, in which case the log records the number
+//! dropped. [`verify()`] detects tampering (decision 0035).
 
 mod file;
 mod line;
@@ -36,15 +37,15 @@ pub use line::{Call, Line};
 pub use throttle::{Client, Source};
 pub use verify::{AuditReport, read_files, verify};
 
-/// In the data folder of a node.
+/// Name of the audit log directory within the data directory.
 const FOLDER: &str = "audit";
-/// A disk that takes longer hangs, and whoever waits for it should ask another node.
+/// Time after which the disk is considered hung and the client should try another node.
 const WAIT_MAX: Duration = Duration::from_secs(5);
 
-/// Tells whether the disk has room for what need not be logged.
+/// Callback that returns whether the disk has enough space for optional events.
 pub type HasRoom = Box<dyn Fn() -> bool + Send>;
 
-/// Why an audit log does not do what it should.
+/// An error writing or reading the audit log.
 #[derive(Debug, Clone, thiserror::Error)]
 pub enum AuditError {
     #[error("cannot write the audit log in {path}", path = .folder.display())]
@@ -59,31 +60,31 @@ pub enum AuditError {
     Missing { folder: PathBuf },
 }
 
-/// The log of a node. Dropping it ends its thread.
+/// Handle to a node's audit log. Dropping it stops the writer thread.
 pub struct AuditLog {
     shared: Arc<Shared>,
     messages: mpsc::Sender<Message>,
     throttle: Mutex<Throttle>,
 }
 
-/// What the thread has in common with all others.
+/// State shared with the writer thread.
 struct Shared {
     folder: PathBuf,
     node: NodeId,
     settings: Mutex<Settings>,
     logs_data: AtomicBool,
-    /// Lines that are not in the log, and should be.
+    /// Number of lines that should have been logged but were dropped.
     dropped: AtomicU64,
-    /// Refused requests that are not: it takes a few in each minute.
+    /// Number of rejected requests that were not logged. Only a few are logged per minute.
     skipped: AtomicU64,
     /// Time of the latest throttled request that no `audit.dropped` line covers yet.
     throttled_at: Mutex<Option<WallTime>>,
-    /// Times that it could not be written, or had lost lines.
+    /// Number of write failures and detected losses of lines.
     failures: AtomicU64,
 }
 
 impl Shared {
-    /// Where a line of this weight is counted that is not in the log.
+    /// Returns the counter to increment when a line of this priority is not logged.
     fn missing(&self, weight: Weight) -> &AtomicU64 {
         match weight {
             Weight::Needed | Weight::Optional => &self.dropped,
@@ -99,10 +100,10 @@ struct Settings {
 }
 
 impl AuditLog {
-    /// Goes on with the log in the data folder of a node, or begins it.
+    /// Starts the writer thread, which opens or creates the log in the data directory.
     ///
     /// # Errors
-    /// When the system gives no thread.
+    /// Fails if the thread cannot be spawned.
     pub fn start(data: &Path, node: NodeId, has_room: HasRoom) -> io::Result<Self> {
         Self::start_with_files_of(limits::AUDIT_FILE_BYTES_MAX, data, node, has_room)
     }
@@ -139,7 +140,7 @@ impl AuditLog {
         })
     }
 
-    /// From now on it goes by these options, and lines are proven with this key.
+    /// Updates the options and the key used to authenticate subsequent lines.
     pub fn configure(&self, options: &AuditOptions, auth_key: Option<Arc<AuthKey>>) {
         self.shared.logs_data.store(options.data, Ordering::Relaxed);
         *self.shared.settings.lock() = Settings {
@@ -148,25 +149,26 @@ impl AuditLog {
         };
     }
 
-    /// Whether requests for data are logged, too.
+    /// Returns whether data requests are logged.
     pub fn logs_data(&self) -> bool {
         self.shared.logs_data.load(Ordering::Relaxed)
     }
 
-    /// Lines that were left out, since there were too many or the disk was full. Not those of refused requests: anybody can send these.
+    /// Returns the number of lines dropped due to overload or a full disk. Excludes rejected
+    /// requests, which any client can generate.
     pub fn dropped(&self) -> u64 {
         self.shared.dropped.load(Ordering::Relaxed)
     }
 
-    /// Times that it could not be written, or had lost lines.
+    /// Returns the number of write failures and detected losses of lines.
     pub fn failures(&self) -> u64 {
         self.shared.failures.load(Ordering::Relaxed)
     }
 
-    /// An admin is about to change something. Returns when that is on the disk.
+    /// Records an admin change before it is executed, and waits until the line is durable.
     ///
     /// # Errors
-    /// When it cannot be logged. Then it must not be done.
+    /// Fails if the line cannot be written in time. The caller must then not execute the change.
     pub async fn requested(&self, now: WallTime, call: &Call) -> Result<(), AuditError> {
         let (done, written) = oneshot::channel();
         let entry = entry(now, call.clone(), "requested".to_owned(), Weight::Needed);
@@ -182,13 +184,13 @@ impl AuditLog {
         })
     }
 
-    /// That was answered.
+    /// Records the outcome of an admin change.
     pub async fn answered(&self, now: WallTime, call: Call, status: u16) {
         self.send(entry(now, call, status.to_string(), Weight::Needed))
             .await;
     }
 
-    /// Somebody has asked for anything else, and was answered.
+    /// Records a completed request on a best-effort basis.
     pub fn note(&self, now: WallTime, call: Call, status: u16) {
         self.try_send(entry(now, call, status.to_string(), Weight::Optional));
     }
@@ -205,30 +207,33 @@ impl AuditLog {
         }
     }
 
-    /// The last line, when it is on the disk with all that was logged before. None where there is none, or it cannot be written.
+    /// Syncs the log and returns its last line. Returns `None` if the log is empty or cannot be
+    /// written.
     pub async fn head(&self) -> Option<String> {
         let (tell, told) = oneshot::channel();
         self.messages.send(Message::Head(tell)).await.ok()?;
         told.await.ok().flatten()
     }
 
-    /// Whether the log lacks a line with which it has ended once, as other nodes know: gives its number then. Waits for the disk.
+    /// Returns the sequence number of `known`, a previously published head, if that line is missing
+    /// from the log. Blocks on disk I/O.
     ///
     /// # Errors
-    /// When the files cannot be read.
+    /// Fails if the files cannot be read.
     pub fn lacks(&self, known: &str) -> io::Result<Option<u64>> {
         let auth_key = self.shared.settings.lock().auth_key.clone();
         let Ok(line) = serde_json::from_str::<Line>(known) else {
             return Ok(None);
         };
-        // Every node can write the record. Whoever has none of the cluster's secrets could make it say anything.
+        // Any node can write the head record, even without `auth.key`, so an unauthenticated head
+        // may be forged.
         if auth_key.is_some_and(|auth_key| verify::is_proven(&auth_key, known) != Some(true)) {
             return Ok(None);
         }
         let files = file::files(&self.shared.folder)?;
         let behind = files.partition_point(|(first, _)| *first <= line.sequence);
         let Some((_, path)) = behind.checked_sub(1).map(|place| &files[place]) else {
-            // It was so long ago that its file is gone.
+            // The file that held this line has expired.
             return Ok(None);
         };
         let text = fs::read(path)?;
@@ -238,7 +243,7 @@ impl AuditLog {
         Ok((!has_line).then_some(line.sequence))
     }
 
-    /// Says in the log that it has lost lines, up to this one at least.
+    /// Records that the log has lost lines, at least up to `sequence`.
     pub async fn note_lost(&self, now: WallTime, sequence: u64) {
         self.shared.failures.fetch_add(1, Ordering::Relaxed);
         let call = Call::of_log("audit.lost", sequence);
@@ -246,7 +251,7 @@ impl AuditLog {
             .await;
     }
 
-    /// Waits for nothing.
+    /// Enqueues an entry without waiting, dropping it if the queue is full.
     fn try_send(&self, entry: Box<Entry>) {
         let missing = self.shared.missing(entry.weight);
         if self.messages.try_send(Message::Line(entry, None)).is_err() {
@@ -254,7 +259,7 @@ impl AuditLog {
         }
     }
 
-    /// Waits for a place, and not for the disk.
+    /// Enqueues an entry. Waits for queue capacity, but not for the write.
     async fn send(&self, entry: Box<Entry>) {
         let sent = timeout(WAIT_MAX, self.messages.send(Message::Line(entry, None))).await;
         if !matches!(sent, Ok(Ok(()))) {

@@ -1,4 +1,4 @@
-//! Reads the files of an audit log, and finds what somebody has changed in them. Needs no node.
+//! Offline reading and tamper detection for audit log files.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -10,24 +10,24 @@ use crate::auth::audit::line::{Line, hash, proof_of};
 use crate::auth::audit::{AuditError, FOLDER, file};
 use crate::model::ids::NodeId;
 
-/// What is in an audit log.
+/// The result of verifying an audit log.
 #[derive(Debug, Default)]
 pub struct AuditReport {
-    /// Whose it is; none where it has no line.
+    /// The node that wrote the log, or `None` if there are no valid lines.
     pub node: Option<NodeId>,
     pub lines: u64,
-    /// When the first and the last line were written.
+    /// Timestamps of the first and last lines.
     pub times: Option<(String, String)>,
-    /// What is wrong, the first place first; empty if nothing is.
+    /// Integrity violations in the order found. Empty if the log is intact.
     pub findings: Vec<String>,
-    /// What has its reasons, and whoever reads the log should know.
+    /// Observations that have a legitimate explanation but are worth reporting.
     pub notes: Vec<String>,
 }
 
-/// What is in the files of a log, one after the other, oldest first.
+/// Returns an iterator over the contents of the log files, oldest first.
 ///
 /// # Errors
-/// Where there is no log, or it cannot be read.
+/// Fails if the log does not exist or cannot be read.
 pub fn read_files(
     data: &Path,
 ) -> Result<impl Iterator<Item = Result<Vec<u8>, AuditError>> + use<>, AuditError> {
@@ -46,17 +46,20 @@ fn unreadable(folder: PathBuf, source: io::Error) -> AuditError {
     AuditError::Read { folder, source }
 }
 
-/// Reads the log in the data folder of a node. `heads` are lines with which logs have ended, as other nodes know. Without the cluster's
-/// `auth.key` it finds only what whoever has changed a line has not thought of: he could have written all later ones anew.
+/// Verifies the audit log in a node's data directory. `heads` are the last lines that nodes have
+/// previously published to the cluster.
+///
+/// Without the cluster's `auth.key`, proofs are not checked, so an attacker who rewrote all lines
+/// after a modification may go undetected.
 ///
 /// # Errors
-/// Where there is no log, or it cannot be read.
+/// Fails if the log does not exist or cannot be read.
 pub fn verify(data: &Path, auth_key: Option<&AuthKey>, heads: &[String]) -> Result<AuditReport, AuditError> {
     let mut check = Check::new(auth_key, heads);
     for text in read_files(data)? {
         for line in text?.split_inclusive(|byte| *byte == b'\n') {
             if let Err(finding) = check.take(line) {
-                // What comes after it rests on it.
+                // Stop, because all later lines are chained to this one.
                 check.report.findings.push(finding);
                 return Ok(check.report);
             }
@@ -65,25 +68,25 @@ pub fn verify(data: &Path, auth_key: Option<&AuthKey>, heads: &[String]) -> Resu
     Ok(check.finish())
 }
 
-/// Whether a line has a proof of somebody who has `auth.key`. None where that cannot be told: it has none, or one of another version of the
-/// file.
+/// Returns whether a line's proof is valid for `auth.key`. Returns `None` if the line has no proof,
+/// or if the proof was created with a different version of the key.
 pub(super) fn is_proven(auth_key: &AuthKey, text: &str) -> Option<bool> {
     let (proven, proof) = proof_of(text)?;
     auth_key.has_proven(&proven, proof)
 }
 
-/// A log as far as it was read.
+/// Incremental verification state.
 struct Check<'a> {
     auth_key: Option<&'a AuthKey>,
     heads: BTreeMap<(NodeId, u64), &'a str>,
-    /// The last line, and its number.
+    /// Sequence number and contents of the last line.
     last: Option<(u64, Vec<u8>)>,
-    /// Lines before the first one whose proof is right.
+    /// Number of lines before the first valid proof.
     unproven: u64,
     has_proof: bool,
-    /// The number of the first line.
+    /// Sequence number of the first line.
     first: u64,
-    /// Up to there lines were deleted when they were old enough, as the log says.
+    /// Last sequence number that the log records as deleted by retention.
     expired: u64,
     report: AuditReport,
 }
@@ -108,7 +111,7 @@ impl<'a> Check<'a> {
         }
     }
 
-    /// Looks at the next line. An error says what is wrong with it, or with the one before.
+    /// Verifies the next line. An error describes a violation in this line or the previous one.
     fn take(&mut self, bytes: &[u8]) -> Result<(), String> {
         let Some(bytes) = bytes.strip_suffix(b"\n") else {
             let note = "the last line is incomplete: the node is still writing it, or has crashed";
@@ -152,7 +155,8 @@ impl<'a> Check<'a> {
         Ok(())
     }
 
-    /// Lines from before the node had an `auth.key`, or this version of it, cannot be checked. None can follow one that can.
+    /// Verifies a line's proof. Lines written before the node had this `auth.key` are unverifiable,
+    /// and must not follow a verified line.
     fn check_proof(&mut self, sequence: u64, text: &str) -> Result<(), String> {
         let Some(auth_key) = self.auth_key else {
             return Ok(());
@@ -171,7 +175,7 @@ impl<'a> Check<'a> {
         Ok(())
     }
 
-    /// Takes note of a line that is right.
+    /// Adds a valid line to the report.
     fn note(&mut self, line: Line) {
         let report = &mut self.report;
         report.lines += 1;

@@ -1,5 +1,5 @@
-//! The thread that writes an audit log: takes all lines that wait, and writes them with one fsync if any of them needs it. Decides what is
-//! left out where there is too much.
+//! The audit log writer thread. Writes queued lines in batches, with a single fsync if any line
+//! must be durable, and drops optional lines when disk space is low.
 
 use std::io;
 use std::path::PathBuf;
@@ -19,15 +19,15 @@ use crate::ports::clock::wall_time_text;
 const MINUTE_MS: u64 = 60_000;
 const DAY_MS: u64 = 24 * 60 * MINUTE_MS;
 
-/// What the thread is asked.
+/// A request to the writer thread.
 pub(super) enum Message {
-    /// Log this; where somebody waits, he is told when it is on the disk.
+    /// Appends a line. The sender, if any, is notified once the line is durable.
     Line(Box<Entry>, Option<oneshot::Sender<Result<(), AuditError>>>),
-    /// Tell the last line, when it is on the disk.
+    /// Syncs the log and returns its last line.
     Head(oneshot::Sender<Option<String>>),
 }
 
-/// What is to be logged.
+/// An event waiting to be logged.
 pub(super) struct Entry {
     pub(super) time: WallTime,
     pub(super) call: Call,
@@ -35,14 +35,14 @@ pub(super) struct Entry {
     pub(super) weight: Weight,
 }
 
-/// What becomes of a line where there is too much to log.
+/// Determines whether a line may be dropped under overload or when disk space is low.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Weight {
-    /// It is written all the same, and synced.
+    /// Always written and synced.
     Needed,
-    /// It is left out.
+    /// May be dropped.
     Optional,
-    /// It is left out, and soon: whoever sends such requests may go on for ever.
+    /// May be dropped, and is also rate limited because clients can cause any number of rejections.
     Refusal,
 }
 
@@ -50,13 +50,13 @@ pub(super) struct Writer {
     shared: Arc<Shared>,
     file_bytes_max: u64,
     has_room: HasRoom,
-    /// None after a failure: nobody knows what is there then.
+    /// `None` after a failure, because the file's state is unknown until it is reopened.
     log: Option<LogFile>,
-    /// It cannot be written, and that was said.
+    /// Whether the current run of failures has already been reported.
     is_failing: bool,
-    /// When the log has last spoken of itself.
+    /// Time of the last periodic maintenance.
     spoken_at: WallTime,
-    /// Lines left out that the log has told of.
+    /// Number of dropped lines already reported in `audit.dropped` lines.
     dropped_told: u64,
 }
 
@@ -73,9 +73,10 @@ impl Writer {
         }
     }
 
-    /// Writes until nobody can log anything any more.
+    /// Processes messages until all senders are dropped.
     pub(super) fn run(mut self, mut messages: mpsc::Receiver<Message>) {
-        // What is wrong shows now, and not when an admin is in a hurry.
+        // Open eagerly so that problems surface at startup rather than during an urgent admin
+        // change.
         match LogFile::open(&self.shared.folder, self.shared.node) {
             Ok(log) => self.log = Some(log),
             Err(source) => drop(self.fail(source)),
@@ -93,7 +94,7 @@ impl Writer {
                 self.fail(source)
             });
             for message in batch.drain(..) {
-                // Whoever has gone away is not told.
+                // Ignore send errors, since the receiver may have stopped waiting.
                 match message {
                     Message::Line(_, Some(done)) => drop(done.send(written.clone())),
                     Message::Line(_, None) => {}
@@ -103,7 +104,7 @@ impl Writer {
         }
     }
 
-    /// Counts a failure, and says once that there are some.
+    /// Counts a failure, logging only the first of consecutive failures.
     fn fail(&mut self, source: io::Error) -> AuditError {
         self.shared.failures.fetch_add(1, Ordering::Relaxed);
         let folder = self.shared.folder.clone();
@@ -146,7 +147,7 @@ impl Writer {
                 missing.push(entry.weight);
             }
         }
-        // That they have gone is said before they go.
+        // The `audit.expired` line must be durable before the files are deleted.
         log.write(is_synced || !expired.is_empty())?;
         for weight in missing {
             self.shared.missing(weight).fetch_add(1, Ordering::Relaxed);
@@ -173,15 +174,17 @@ impl Writer {
         }
     }
 
-    /// Adds what the log says of itself, once a minute at most: what was left out, and which files go, since all of their lines are older than
-    /// they have to be.
+    /// Logs events about the log itself and returns the expired files for the caller to delete.
+    ///
+    /// A torn line is reported immediately, dropped lines at most once a minute, and expired files
+    /// once a day.
     fn speak(&mut self, log: &mut LogFile, now: WallTime, keep: Duration) -> Vec<PathBuf> {
         let torn_bytes = std::mem::take(&mut log.torn_bytes);
         if torn_bytes > 0 {
             log.add_note(now, "audit.cut", torn_bytes);
         }
         let before = self.spoken_at;
-        // In both directions: clocks are set.
+        // Use the absolute difference, because the clock can be set back.
         if now.as_millis().abs_diff(before.as_millis()) < MINUTE_MS {
             return Vec::new();
         }

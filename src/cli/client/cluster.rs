@@ -1,4 +1,4 @@
-//! The calls of `/v1/cluster`: status, digest, nodes, links and the ledger of losers; and the probes.
+//! Client methods for `/v1/cluster` and the health probes.
 
 use std::collections::BTreeMap;
 
@@ -16,18 +16,18 @@ use crate::model::ids::{Namespace, NodeId, RegionId, Tenant};
 
 const ATOLL_SESSION: &str = "atoll-session";
 
-/// What a node says about itself, its region's nodes and the other regions.
+/// The status of a node, including its view of its own region and of peer regions.
 #[derive(Debug, Clone, Deserialize)]
 pub(crate) struct NodeStatus {
     pub(crate) region: String,
     pub(crate) node: String,
-    /// Of its program.
+    /// Software version.
     pub(crate) version: String,
     /// `healthy`, `degraded`, `unhealthy` or `recovering`.
     pub(crate) state: String,
-    /// How many the cluster has.
+    /// Number of partitions in the cluster.
     pub(crate) partitions: Option<u32>,
-    /// Chunks of objects that it lacks, and their bytes.
+    /// Number of object chunks the node has yet to fetch.
     #[serde(default)]
     pub(crate) missing_chunks: u64,
     #[serde(default)]
@@ -49,18 +49,18 @@ pub(crate) struct RegionNodeStatus {
     pub(crate) silent_ms: Option<f64>,
     pub(crate) partitions_led: Option<u64>,
     pub(crate) rtt_ms: Option<f64>,
-    /// Why it is not connected.
+    /// The reason the node is disconnected.
     pub(crate) last_error: Option<String>,
 }
 
-/// Partitions that nobody leads, in a [`NodeStatus`].
+/// Partitions without a leader in a [`NodeStatus`].
 #[derive(Debug, Clone, Deserialize)]
 pub(crate) struct LeaderlessStatus {
     pub(crate) reason: String,
     pub(crate) partitions: Vec<usize>,
 }
 
-/// A peer region in a [`NodeStatus`]. What is not known yet is absent.
+/// A peer region in a [`NodeStatus`]. Values that are not known yet are `None`.
 #[derive(Debug, Clone, Deserialize)]
 pub(crate) struct PeerStatus {
     pub(crate) region: String,
@@ -69,70 +69,70 @@ pub(crate) struct PeerStatus {
     /// `up`, `down`, `paused` or `quarantined`.
     pub(crate) link: String,
     pub(crate) rtt_ms: Option<f64>,
-    /// How far this region's view of the peer is behind; 0 when idle and caught up.
+    /// Replication lag behind the peer; 0 when idle and caught up.
     pub(crate) lag_ms: Option<f64>,
-    /// Changes of the peer that the region lacks, and how long until it has them.
+    /// Number of the peer's changes that this region has not applied.
     pub(crate) behind_changes: Option<u64>,
     pub(crate) catch_up_ms: Option<f64>,
-    /// Changes that wait to be sent to the peer.
+    /// Number of changes waiting to be sent to the peer.
     pub(crate) backlog_changes: Option<u64>,
-    /// Why the link is not up, or was not lately.
+    /// The most recent error on the link.
     pub(crate) last_error: Option<String>,
 }
 
-/// How far a node is with reading all its rows again.
+/// Scrub progress of a node.
 #[derive(Debug, Clone, Deserialize)]
 pub(crate) struct NodeScrub {
     pub(crate) region: String,
     pub(crate) node: String,
-    /// When all rows had been read last.
+    /// Completion time of the last full pass.
     pub(crate) ended: Option<String>,
-    /// It does so now, without pauses.
+    /// Whether an unthrottled, on-demand scrub is in progress.
     pub(crate) is_hurried: bool,
-    /// Places that were repaired.
+    /// Number of digest leaves repaired.
     pub(crate) repaired: u64,
     pub(crate) damaged: Vec<DamagedPartition>,
     pub(crate) unread: Vec<UnreadPartition>,
-    /// Rows differ between regions, and nobody knows who is right.
+    /// Partitions whose rows differ between regions, with no majority.
     pub(crate) undecided: Vec<DamagedPartition>,
-    /// Partitions of which the node has other rows than their leader.
+    /// Partitions in which the node's rows differ from the leader's.
     pub(crate) differing_from_leader: Vec<usize>,
-    /// Partitions by the node whose copy could not be asked.
+    /// Partitions that could not be compared, keyed by the node that holds the other replica.
     pub(crate) nodes_not_compared: BTreeMap<String, Vec<usize>>,
     pub(crate) regions_not_compared: BTreeMap<String, Vec<usize>>,
 }
 
-/// In a [`NodeScrub`].
+/// A partition with corrupt or divergent rows in a [`NodeScrub`].
 #[derive(Debug, Clone, Deserialize)]
 pub(crate) struct DamagedPartition {
     pub(crate) partition: usize,
 }
 
-/// In a [`NodeScrub`].
+/// A partition that could not be read, in a [`NodeScrub`].
 #[derive(Debug, Clone, Deserialize)]
 pub(crate) struct UnreadPartition {
     pub(crate) partition: usize,
     pub(crate) error: String,
 }
 
-/// What a probe answers.
+/// The response to a health probe.
 #[derive(Debug, Clone, Deserialize)]
 pub(crate) struct Health {
     /// The state of the region, or `live`.
     pub(crate) state: String,
-    /// Why it is not healthy.
+    /// Reasons why the state is not healthy.
     pub(crate) reasons: Vec<String>,
 }
 
-/// Which configuration a node has.
+/// The configuration state of a node.
 #[derive(Debug, Clone, Deserialize)]
 pub(crate) struct NodeConfiguration {
-    /// Names what is in the file that is in force.
+    /// Identifies the contents of the active configuration file.
     pub(crate) version: String,
     pub(crate) since: String,
-    /// The version that is being put into force.
+    /// The version currently being applied.
     pub(crate) next: Option<String>,
-    /// Why what was read last is not in force.
+    /// The error that prevented the last reload from taking effect.
     pub(crate) error: Option<String>,
 }
 
@@ -140,10 +140,10 @@ pub(crate) struct NodeConfiguration {
 #[derive(Debug, Clone, Deserialize)]
 pub(crate) struct RegionNodes {
     pub(crate) region: String,
-    /// How many nodes are to vote for each partition.
+    /// Target number of voters per partition.
     pub(crate) replication_factor: usize,
     pub(crate) partitions: u16,
-    /// Partitions whose members are as they should be.
+    /// Number of partitions that have reached their target membership.
     pub(crate) settled: u16,
     pub(crate) nodes: Vec<RegionNode>,
 }
@@ -154,24 +154,24 @@ pub(crate) struct RegionNode {
     pub(crate) node: String,
     /// `active`, `drained`, `leaving` or `not_added`.
     pub(crate) state: String,
-    /// Whether the node that was asked hears it.
+    /// Whether the node is reachable from the responding node.
     pub(crate) reached: bool,
-    /// Partitions that it has, or is getting.
+    /// Number of replicas the node holds or is receiving.
     pub(crate) copies: u16,
-    /// Partitions in which it votes.
+    /// Number of partitions in which the node is a voter.
     pub(crate) votes: u16,
-    /// Partitions that it leads.
+    /// Number of partitions the node leads.
     pub(crate) leads: u16,
 }
 
-/// A region's proof of its data. Equal roots mean equal data.
+/// The digest of a region. Regions with the same root hold the same data.
 #[derive(Debug, Clone, Deserialize)]
 pub(crate) struct RegionDigest {
-    /// Over all partitions.
+    /// Root hash over all partitions.
     pub(crate) root: String,
-    /// One for each partition.
+    /// Digest of each partition.
     pub(crate) partitions: Vec<String>,
-    /// For each partition, what it has applied of each replica.
+    /// Version vector of each partition.
     #[serde(default)]
     pub(crate) vector: Vec<BTreeMap<String, u64>>,
     /// All regions of the cluster.
@@ -179,35 +179,33 @@ pub(crate) struct RegionDigest {
     pub(crate) regions: Vec<String>,
 }
 
-/// The keys of clients.
 #[derive(Debug, Clone, Deserialize)]
 pub(crate) struct AccessKeys {
     pub(crate) keys: Vec<AccessKey>,
 }
 
-/// A key of a client.
+/// An access key, without its secrets.
 #[derive(Debug, Clone, Deserialize)]
 pub(crate) struct AccessKey {
     pub(crate) id: String,
     pub(crate) name: String,
     pub(crate) role: String,
-    /// None for the cluster itself, and for whoever asks with a key of the same tenant.
+    /// `None` for cluster-level keys, or if the caller belongs to the same tenant.
     pub(crate) tenant: Option<String>,
-    /// None for all.
+    /// `None` if the key may access all namespaces.
     pub(crate) namespaces: Option<Vec<String>>,
-    /// Requests a second and at once; none for as many as it likes.
+    /// Requests per second, or `None` if unlimited.
     pub(crate) rate: Option<u32>,
     pub(crate) burst: Option<u32>,
-    /// Empty where it has none.
     #[serde(default)]
     pub(crate) policies: Vec<IgnoredAny>,
     pub(crate) revoked: bool,
-    /// How long the secret before the last one is good.
+    /// Expiry time of the previous secret.
     pub(crate) rotated_until: Option<String>,
     pub(crate) unconfirmed: Vec<UnconfirmedRegion>,
 }
 
-/// How often a key may be used: without a rate as often as its holder likes.
+/// The rate limit of an access key. Unlimited if `rate` is `None`.
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct KeyLimit {
     pub(crate) rate: Option<u32>,
@@ -222,45 +220,45 @@ impl KeyLimit {
     }
 }
 
-/// What a request says of a key in its body.
+/// Request body for creating an access key or setting its policy.
 #[derive(Serialize)]
 struct KeyPolicy<'a> {
-    /// None for all that its role allows.
+    /// `None` grants the role's full permissions.
     policy: Option<&'a RawValue>,
 }
 
-/// A region that may not go by a key as it is now.
+/// A region that has not confirmed the current revision of an access key.
 #[derive(Debug, Clone, Deserialize)]
 pub(crate) struct UnconfirmedRegion {
     pub(crate) region: String,
-    /// Whether the node that was asked hears it.
+    /// Whether the region is reachable from the responding node.
     pub(crate) reached: bool,
-    /// It may never know the key.
+    /// Whether the region has a different `auth.key` and may never accept the access key.
     pub(crate) other_auth_key: bool,
 }
 
-/// A key that was made or changed.
+/// The result of creating or updating an access key.
 #[derive(Deserialize)]
 pub(crate) struct ChangedKey {
     pub(crate) id: String,
-    /// None where it has no new one.
+    /// The new secret, if one was generated.
     pub(crate) secret: Option<String>,
-    /// Has seen the change: see [`Client::access_keys`].
+    /// Session token that covers the change, for [`Client::access_keys`].
     #[serde(skip)]
     pub(crate) session: Option<String>,
 }
 
-/// How the audit logs of all nodes end.
+/// The last published audit log line of each node.
 #[derive(Deserialize)]
 struct AuditHeads {
     heads: Vec<String>,
 }
 
-/// A page of the ledger, with the entries as the node wrote them.
+/// A page of the conflict log, with entries as untyped JSON.
 #[derive(Debug, Deserialize)]
 pub(crate) struct ConflictsPage {
     pub(crate) conflicts: Vec<serde_json::Value>,
-    /// Where the next page starts.
+    /// Cursor for the next page.
     pub(crate) next: Option<String>,
 }
 
@@ -279,7 +277,7 @@ impl KnowsRegions for Said<NodeScrub> {
         Some(&self.1.region)
     }
 
-    /// Each node answers for its own disk.
+    /// Returns no regions, because a node reports only the scrub of its own disk.
     fn regions(&self) -> impl Iterator<Item = &str> {
         std::iter::empty()
     }
@@ -296,7 +294,7 @@ impl KnowsRegions for (Option<String>, RegionDigest) {
 }
 
 impl Client {
-    /// Asks a probe: whether it passes, and what it says.
+    /// Queries a health probe. Returns whether it passed, along with the response.
     pub(crate) async fn health(&self, probe: Probe) -> Result<(bool, Said<Health>), ClientError> {
         let what = || format!("check whether the node is {}", probe.name());
         let path = RequestPath::new("/health").segment(probe.name())?;
@@ -309,7 +307,7 @@ impl Client {
         self.ask(Method::GET, path, "get the configuration").await
     }
 
-    /// Lets the node read it again.
+    /// Makes the node reload its configuration file.
     pub(crate) async fn reload_configuration(&self) -> Result<Said<NodeConfiguration>, ClientError> {
         let path = RequestPath::new("/v1/cluster/config/reload");
         self.ask(Method::POST, path, "reload the configuration").await
@@ -320,7 +318,7 @@ impl Client {
         self.ask(Method::GET, path, "list the nodes of the region").await
     }
 
-    /// Changes what a node is to its region: `add`, `drain` or `remove`.
+    /// Changes a node's membership. `action` is `add`, `drain` or `remove`.
     pub(crate) async fn change_node(
         &self,
         node: NodeId,
@@ -336,25 +334,26 @@ impl Client {
         Ok(())
     }
 
-    /// The status of the node, or of one in another region.
+    /// Returns the status of the connected node, or of a node in `region`.
     pub(crate) async fn status(&self, region: Option<&str>) -> Result<Said<NodeStatus>, ClientError> {
         let path = RequestPath::new("/v1/cluster/status").query_optional("region", region);
         self.ask(Method::GET, path, "get the status").await
     }
 
-    /// How far the node is with reading all its rows again.
+    /// Returns the node's scrub progress.
     pub(crate) async fn scrub(&self) -> Result<Said<NodeScrub>, ClientError> {
         let path = RequestPath::new("/v1/cluster/scrub");
         self.ask(Method::GET, path, "get the scrub progress").await
     }
 
-    /// Begins it at once; `trusted` is the region whose rows are right where regions differ.
+    /// Starts a scrub immediately. `trusted` is the authoritative region if regions disagree.
     pub(crate) async fn begin_scrub(&self, trusted: Option<&str>) -> Result<Said<NodeScrub>, ClientError> {
         let path = RequestPath::new("/v1/cluster/scrub").query_optional("trust", trusted);
         self.ask(Method::POST, path, "start a scrub").await
     }
 
-    /// The digest of the node's region, or of another one; with the region that answered when it is named.
+    /// Returns the responding region's name, if reported, and its digest. `region` defaults to the
+    /// connected node's region.
     pub(crate) async fn digest(
         &self,
         region: Option<&str>,
@@ -365,7 +364,7 @@ impl Client {
         Ok((answer.header("atoll-region"), self.parse(&answer.body, &what)?))
     }
 
-    /// Changes the link between the node's region and another: `pause` or `resume`.
+    /// Pauses or resumes the link to `region`. `action` is `pause` or `resume`.
     pub(crate) async fn link(&self, region: RegionId, action: &str) -> Result<(), ClientError> {
         let path = RequestPath::new("/v1/cluster/links")
             .segment(region.as_str())?
@@ -375,7 +374,8 @@ impl Client {
         Ok(())
     }
 
-    /// The keys. A region that has not heard of what a session has seen is among those that may not go by them.
+    /// Lists access keys. A region that has not caught up with `session` reports itself as
+    /// unconfirmed.
     pub(crate) async fn access_keys(&self, session: Option<&str>) -> Result<Said<AccessKeys>, ClientError> {
         let mut request = Request::new(Method::GET, RequestPath::new("/v1/cluster/keys"));
         insert_header(
@@ -396,7 +396,8 @@ impl Client {
         Ok((raw, ChangedKey { session, ..changed }))
     }
 
-    /// Makes a key; without namespaces it is for all. It is one of the same tenant as that of whoever makes it, if none is given.
+    /// Creates an access key. An empty `namespaces` allows all namespaces, and `tenant` defaults to
+    /// the caller's tenant.
     pub(crate) async fn create_access_key(
         &self,
         name: &str,
@@ -417,7 +418,7 @@ impl Client {
             .await
     }
 
-    /// Changes what a key may do of what its role allows.
+    /// Sets or clears the policy of an access key.
     pub(crate) async fn set_access_key_policy(
         &self,
         id: &str,
@@ -440,7 +441,7 @@ impl Client {
         self.change_access_key(request, what).await
     }
 
-    /// Changes how often a key may be used.
+    /// Sets or clears the rate limit of an access key.
     pub(crate) async fn limit_access_key(
         &self,
         id: &str,
@@ -454,7 +455,7 @@ impl Client {
             .await
     }
 
-    /// Gives a key another secret.
+    /// Generates a new secret. The previous secret remains valid for `overlap_seconds`.
     pub(crate) async fn rotate_access_key(
         &self,
         id: &str,
@@ -476,7 +477,7 @@ impl Client {
         self.change_access_key(request, "revoke the key").await
     }
 
-    /// The last lines of the audit logs of all nodes.
+    /// Returns the last published audit log line of each node.
     pub(crate) async fn audit_heads(&self) -> Result<Vec<String>, ClientError> {
         let path = RequestPath::new("/v1/cluster/audit");
         let (_, told): Said<AuditHeads> = self.ask(Method::GET, path, "get the audit log heads").await?;

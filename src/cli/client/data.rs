@@ -1,4 +1,4 @@
-//! The calls of `/v1/data`: records, listings and namespaces.
+//! Client methods for `/v1/data`: records, listings and namespaces.
 
 use bytes::Bytes;
 use hyper::header::{CONTENT_TYPE, HeaderName};
@@ -40,7 +40,7 @@ impl Client {
         Ok(Receipt::from(&self.send(request, &what).await?))
     }
 
-    /// Reads a register; `None` if there is none.
+    /// Reads a register. Returns `None` if it does not exist.
     pub(crate) async fn register_get(
         &self,
         record: RecordName<'_>,
@@ -60,7 +60,7 @@ impl Client {
         })))
     }
 
-    /// One page of the keys of a type, in byte order.
+    /// Fetches one page of the keys of a record type, in byte order.
     pub(crate) async fn keys_page(
         &self,
         namespace: &Namespace,
@@ -74,7 +74,7 @@ impl Client {
         .await
     }
 
-    /// What a record, or one of its members or fields, holds; none if it is not there.
+    /// Reads a record, or one of its members or fields. Returns `None` if it does not exist.
     pub(crate) async fn read_record<T: DeserializeOwned>(
         &self,
         action: &str,
@@ -90,7 +90,7 @@ impl Client {
         absent_as_none(self.send_json(Request::new(Method::GET, path), &what).await)
     }
 
-    /// One page of members or fields.
+    /// Fetches one page of members or fields.
     pub(crate) async fn parts_page<T: DeserializeOwned>(
         &self,
         action: &str,
@@ -103,7 +103,7 @@ impl Client {
         self.send_json(Request::new(Method::GET, path), &what).await
     }
 
-    /// Changes a record as JSON says, and gives the answer.
+    /// Posts a JSON update to a record and returns the parsed response.
     pub(crate) async fn change_record<T: DeserializeOwned>(
         &self,
         action: &str,
@@ -119,7 +119,7 @@ impl Client {
         self.send_json(request, &what).await
     }
 
-    /// Writes a record anew as JSON says, or without that takes it away.
+    /// Replaces a record with `json`, or deletes it if `json` is `None`.
     pub(crate) async fn write_record(
         &self,
         action: &str,
@@ -136,7 +136,7 @@ impl Client {
         Ok(Receipt::from(&self.send(request, &what).await?))
     }
 
-    /// Makes the writes of a batch, given as JSON, and gives the answer as the node wrote it.
+    /// Sends a JSON batch and returns the raw response.
     pub(crate) async fn batch(
         &self,
         namespace: &Namespace,
@@ -158,7 +158,7 @@ impl Client {
             .await
     }
 
-    /// A namespace's configuration; one that was never written has the defaults.
+    /// Returns a namespace's configuration, or the defaults if it was never configured.
     pub(crate) async fn namespace_get(&self, namespace: &str) -> Result<Map<String, Value>, ClientError> {
         let path = RequestPath::new("/v1/data").segment(namespace)?;
         self.send_json(Request::new(Method::GET, path), &|| {
@@ -167,7 +167,7 @@ impl Client {
         .await
     }
 
-    /// Changes what is given of a namespace's configuration, and gives all of it.
+    /// Updates the given settings of a namespace and returns its full configuration.
     pub(crate) async fn namespace_put(
         &self,
         namespace: &str,
@@ -179,14 +179,14 @@ impl Client {
             .await
     }
 
-    /// All namespaces.
+    /// Lists the namespaces and their usage.
     pub(crate) async fn namespaces(&self) -> Result<Vec<NamespaceUse>, ClientError> {
         Ok(self.list_namespaces("list the namespaces").await?.usage)
     }
 
-    /// Where the node serves S3; none if it does not.
+    /// Returns the node's S3 endpoint, or `None` if it does not serve S3.
     pub(crate) async fn s3_url(&self) -> Result<Option<String>, ClientError> {
-        // Every key may ask this.
+        // Every access key may list namespaces.
         Ok(self.list_namespaces("get the node's S3 endpoint").await?.s3)
     }
 

@@ -1,4 +1,4 @@
-//! Why a call to a node failed, in words that name the call, the node and what to do.
+//! Client errors, with messages that identify the operation, the node and the next step.
 
 use std::error::Error;
 use std::io;
@@ -7,25 +7,26 @@ use std::time::Duration;
 use crate::cli::client::path::DotSegment;
 use crate::cli::client::problem::Problem;
 
-/// Why a call failed. `what` is the call as an infinitive, such as `put register "vim" of packages`.
+/// A failed request to a node. `what` describes the operation as a verb phrase, such as
+/// `put register "vim" of packages`.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum ClientError {
-    /// No connection could be opened: nothing was sent.
+    /// The connection could not be established. Nothing was sent.
     #[error(
         "cannot reach {endpoint}: {reason}; is the node running? start one with scripts/dev or pass --endpoint"
     )]
     Unreachable { endpoint: String, reason: String },
-    /// It is not known to be the node that is meant: nothing was sent.
+    /// The node's identity could not be verified. Nothing was sent.
     #[error("cannot trust {endpoint}: {reason}")]
     Untrusted { endpoint: String, reason: String },
-    /// The connection broke: whether the node acted is unknown.
+    /// The connection was lost. The outcome of the request is unknown.
     #[error("cannot {what}: the connection to {endpoint} was lost: {reason}")]
     Lost {
         what: String,
         endpoint: String,
         reason: String,
     },
-    /// No answer in time: whether the node acted is unknown.
+    /// The request timed out. Its outcome is unknown.
     #[error("cannot {what}: no response from {endpoint} within {:.1} s", timeout.as_secs_f64())]
     TimedOut {
         what: String,
@@ -38,7 +39,7 @@ pub(crate) enum ClientError {
         problem: Problem,
         retry_after: Option<Duration>,
     },
-    /// The answer is not what the HTTP contract promises.
+    /// The response does not conform to the HTTP API.
     #[error("cannot {what}: unexpected response from {endpoint}: {detail}")]
     Contract {
         what: String,
@@ -52,7 +53,7 @@ pub(crate) enum ClientError {
 }
 
 impl ClientError {
-    /// What to do about it, where the message does not say so already.
+    /// Returns advice for the user, unless the message already includes it.
     pub(crate) fn hint(&self) -> Option<String> {
         match self {
             Self::Refused { problem, .. } => problem.hint(),
@@ -70,7 +71,7 @@ impl ClientError {
         }
     }
 
-    /// Whether an idempotent call may succeed when repeated a little later.
+    /// Returns whether an idempotent request may succeed if retried.
     pub(crate) fn is_temporary(&self) -> bool {
         match self {
             Self::Unreachable { .. } | Self::Lost { .. } | Self::TimedOut { .. } => true,
@@ -79,12 +80,12 @@ impl ClientError {
         }
     }
 
-    /// Whether the node is asked more often than it allows, and says when to go on.
+    /// Returns whether the node responded with 429 and a `Retry-After` header.
     pub(crate) fn is_too_fast(&self) -> bool {
         matches!(self, Self::Refused { problem, retry_after: Some(_), .. } if problem.status == 429)
     }
 
-    /// Whether the call may have had its effect although it failed.
+    /// Returns whether the request may have taken effect despite the error.
     pub(crate) fn may_have_run(&self) -> bool {
         match self {
             Self::Lost { .. } | Self::TimedOut { .. } | Self::Contract { .. } => true,
@@ -101,12 +102,12 @@ impl ClientError {
         }
     }
 
-    /// Whether a node said that the thing asked for does not exist.
+    /// Returns whether the node reported that the resource does not exist.
     pub(crate) fn is_not_found(&self) -> bool {
         matches!(self, Self::Refused { problem, .. } if problem.is_not_found())
     }
 
-    /// The reason in few words, for a table: without the call and without advice.
+    /// Returns a short reason for use in tables, without the operation or advice.
     pub(crate) fn reason(&self) -> String {
         match self {
             Self::Unreachable { reason, .. } | Self::Untrusted { reason, .. } | Self::Lost { reason, .. } => {
@@ -120,7 +121,8 @@ impl ClientError {
     }
 }
 
-/// The innermost cause of a transport error: the layers above it say only "error sending request".
+/// Returns the root cause of a transport error. The outer errors only report "error sending
+/// request".
 pub(crate) fn root_reason(error: &(dyn Error + 'static)) -> String {
     let mut cause = error;
     loop {

@@ -1,7 +1,9 @@
-//! A node's HTTP contract as typed calls: [`data`] and [`cluster`]; that of the relay: `wan`; and what is used of S3: [`s3`].
+//! Typed clients for a node's HTTP API ([`data`] and [`cluster`]), the WAN relay (`wan`) and a
+//! subset of S3 ([`s3`]).
 //!
-//! Keeps: one call is one request, nothing is repeated silently (only `load` retries, and only idempotent writes); every
-//! answer is read up to a limit; whatever is not a success becomes a [`ClientError`] that names the call.
+//! Each call sends one request and never retries implicitly. Only `load` retries, and only
+//! idempotent writes. Response bodies are limited in size, and every failure becomes a
+//! [`ClientError`] that names the operation.
 
 pub(crate) mod cluster;
 mod data;
@@ -37,11 +39,11 @@ use outgoing::Outgoing;
 use path::RequestPath;
 use problem::Problem;
 
-/// Calls to one node. Cheap to clone; clones share connections.
+/// A client for one node. Cheap to clone; clones share connections.
 #[derive(Debug, Clone)]
 pub(crate) struct Client {
     http: HttpClient<Outgoing>,
-    /// Those of all requests.
+    /// Headers sent with every request.
     headers: HeaderMap,
     base: BaseUrl,
     timeout: Duration,
@@ -52,9 +54,9 @@ struct Request {
     path: RequestPath,
     headers: HeaderMap,
     body: Bytes,
-    /// Counts the bytes of both bodies as they pass, for who shows progress.
+    /// Progress counter for the request and response body bytes transferred.
     passed: Option<Arc<AtomicU64>>,
-    /// Instead of that of the client.
+    /// Overrides the client's timeout.
     timeout: Option<Duration>,
 }
 
@@ -90,26 +92,26 @@ struct Answer {
 }
 
 impl Answer {
-    /// A header as text; absent when it is missing or not ASCII.
+    /// Returns a header as text, or `None` if it is missing or not ASCII.
     fn header(&self, name: &str) -> Option<String> {
         Some(self.headers.get(name)?.to_str().ok()?.to_owned())
     }
 }
 
-/// The JSON of an answer as it was sent, for `--json`, and what this client reads in it.
+/// A response as untyped JSON, for `--json`, along with its parsed form.
 pub(crate) type Said<T> = (serde_json::Value, T);
 
-/// Names the call in errors; made only when one happens.
+/// Lazily describes an operation for error messages.
 type What<'a> = &'a (dyn Fn() -> String + Sync);
 
 impl Client {
-    /// A client for one node. Opens no connection yet.
+    /// Creates a client for one node. Connects on first use.
     pub(crate) fn new(base: BaseUrl, options: &RequestOptions) -> Result<Self, ClientError> {
         let node_timeout = Duration::from_millis(options.timeout_ms);
         Self::with_timeout(base, options, node_timeout.saturating_add(limits::TIMEOUT_GRACE))
     }
 
-    /// As [`Client::new`], giving up after `timeout` whatever the node's deadline is.
+    /// Like [`Client::new`], but times out after `timeout` regardless of the server-side deadline.
     pub(crate) fn with_timeout(
         base: BaseUrl,
         options: &RequestOptions,
@@ -141,7 +143,8 @@ impl Client {
         })
     }
 
-    /// Whether anything takes requests there, whatever it says: tells a wrong address before work begins.
+    /// Checks that the endpoint responds to requests, to detect a wrong address before work starts.
+    /// Error responses other than `invalid_request` count as success.
     pub(crate) async fn probe(&self) -> Result<(), ClientError> {
         let request = Request::new(Method::GET, RequestPath::new("/health/live"));
         match self
@@ -154,7 +157,7 @@ impl Client {
         }
     }
 
-    /// Sends a request; what comes back is an answer, whatever its status.
+    /// Sends a request and returns the response regardless of its status.
     async fn exchange(&self, request: Request, what: What<'_>) -> Result<Answer, ClientError> {
         let url = format!("{}{}", self.base, request.path);
         let parsed = url.parse::<Uri>();
@@ -187,7 +190,7 @@ impl Client {
     /// Sends a request; an error status becomes [`ClientError::Refused`].
     async fn send(&self, request: Request, what: What<'_>) -> Result<Answer, ClientError> {
         let answer = self.exchange(request, what).await?;
-        // 300: several versions of a register, the one answer that is neither success nor error.
+        // 300 carries the siblings of a register and is not an error.
         if answer.status.is_success() || answer.status == StatusCode::MULTIPLE_CHOICES {
             return Ok(answer);
         }
@@ -198,7 +201,7 @@ impl Client {
         })
     }
 
-    /// Sends a request and reads the JSON of the answer.
+    /// Sends a request and parses the JSON response.
     async fn send_json<T: DeserializeOwned>(
         &self,
         request: Request,
@@ -208,7 +211,8 @@ impl Client {
         self.parse(&answer.body, what)
     }
 
-    /// Sends a request without a body, and reads the JSON of the answer.
+    /// Sends a request without a body and returns the JSON response in both untyped and parsed
+    /// form.
     async fn ask<T: DeserializeOwned>(
         &self,
         method: Method,
@@ -283,7 +287,7 @@ impl Client {
     }
 }
 
-/// Turns "the node says it does not exist" into `None`.
+/// Maps a `not_found` error to `None`.
 fn absent_as_none<T>(result: Result<T, ClientError>) -> Result<Option<T>, ClientError> {
     match result {
         Ok(value) => Ok(Some(value)),
@@ -319,7 +323,7 @@ fn insert_header(headers: &mut HeaderMap, name: HeaderName, text: Option<&str>) 
     Ok(())
 }
 
-/// `Retry-After` in seconds; the date form is not used by nodes and is ignored.
+/// Parses `Retry-After` as seconds. Ignores the date form, which nodes never send.
 fn retry_after(headers: &HeaderMap) -> Option<Duration> {
     let seconds = headers.get(RETRY_AFTER)?.to_str().ok()?.trim().parse().ok()?;
     Some(Duration::from_secs(seconds))

@@ -1,4 +1,4 @@
-//! The body of a request: all there, and sent in pieces, so that who shows progress knows how much of it has gone.
+//! An in-memory request body that is sent in frames so that upload progress can be reported.
 
 use std::convert::Infallible;
 use std::pin::Pin;
@@ -9,7 +9,8 @@ use std::task::{Context, Poll};
 use bytes::Bytes;
 use hyper::body::{Body, Frame, SizeHint};
 
-/// Small against what a slow connection takes in a second, and large against what a piece costs.
+/// Frame size. Small enough for smooth progress on a slow connection, and large enough to amortize
+/// the per-frame overhead.
 const PIECE_BYTES: usize = 64 * 1024;
 
 #[derive(Debug)]

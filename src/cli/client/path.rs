@@ -1,31 +1,31 @@
-//! Paths and queries of requests, percent-encoded.
+//! Percent-encoded request paths and queries.
 //!
-//! Invariant: every byte of a segment that is not unreserved (RFC 3986: letters, digits, `-._~`) is encoded, so a key
-//! is one segment whatever it holds, `/` as `%2F`.
+//! Invariant: every byte of a segment is encoded unless it is unreserved (RFC 3986: letters,
+//! digits, `-._~`). A record key is therefore always a single segment, with `/` encoded as `%2F`.
 
 use std::fmt;
 
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 
-/// What is encoded: everything but the unreserved characters.
+/// Characters to encode: everything except the unreserved set.
 const RESERVED: &AsciiSet = &NON_ALPHANUMERIC
     .remove(b'-')
     .remove(b'.')
     .remove(b'_')
     .remove(b'~');
 
-/// The same of keys of objects, whose slashes S3 wants as they are.
+/// Characters to encode in S3 object keys, where slashes must be preserved.
 const RESERVED_IN_KEYS: &AsciiSet = &RESERVED.remove(b'/');
 
-/// A segment that URLs cannot carry.
+/// Error for a `.` or `..` path segment.
 ///
-/// Every URL parser resolves `.` and `..`, encoded or not, before the request is sent: a delete of member `..` would
-/// become a delete of the whole set. So they are refused here.
+/// URL parsers resolve these segments before a request is sent, even if they are encoded. Deleting
+/// a set member with such a name would therefore target a parent resource instead.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{0:?} cannot be part of a URL path: `.` and `..` are treated as directories; choose another name")]
 pub(crate) struct DotSegment(String);
 
-/// The path and query of a request, encoded.
+/// The encoded path and query of a request.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct RequestPath {
     text: String,
@@ -33,7 +33,7 @@ pub(crate) struct RequestPath {
 }
 
 impl RequestPath {
-    /// Starts with a fixed path, which must be encoded already and start with `/`.
+    /// Creates a path from a fixed prefix, which must already be encoded and start with `/`.
     pub(crate) fn new(fixed: &'static str) -> Self {
         debug_assert!(fixed.starts_with('/') && !fixed.ends_with('/'));
         Self {
@@ -42,7 +42,8 @@ impl RequestPath {
         }
     }
 
-    /// That of an object; of a bucket, if the key is empty; of all buckets, if that is, too.
+    /// Creates the S3 path of an object. An empty `key` addresses the bucket, and an empty `bucket`
+    /// as well addresses the service root.
     pub(super) fn of_object(bucket: &str, key: &str) -> Self {
         let mut text = format!("/{}", utf8_percent_encode(bucket, RESERVED));
         if !key.is_empty() {
@@ -65,7 +66,8 @@ impl RequestPath {
         Ok(self)
     }
 
-    /// Appends a query parameter. Spaces become `%20`, which both common readings of queries understand.
+    /// Appends a query parameter. Spaces become `%20`, which is valid under both RFC 3986 and form
+    /// encoding.
     pub(crate) fn query(mut self, name: &'static str, value: &str) -> Self {
         self.text.push(if self.has_query { '&' } else { '?' });
         self.has_query = true;

@@ -1,4 +1,4 @@
-//! What a node says when it refuses: `application/problem+json` (RFC 9457) with a stable `code`.
+//! Parses error responses: `application/problem+json` (RFC 9457) with a stable `code`.
 
 use std::fmt;
 
@@ -7,24 +7,25 @@ use serde_json::Value;
 
 use crate::cli::text;
 
-/// Characters of an answer that is not a problem document, as shown to the user.
+/// Maximum number of characters to display from a response that is not a problem document.
 const FOREIGN_CHARS_MAX: usize = 200;
 
-/// A refusal by a node.
+/// An error response from a node.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Problem {
     pub(crate) status: u16,
-    /// The stable code, such as `not_found`; empty when the answer was not a problem document.
+    /// The stable error code, such as `not_found`. Empty if the response was not a problem
+    /// document.
     pub(crate) code: String,
     pub(crate) detail: String,
     committed: Committed,
 }
 
-/// Whether a write is durable in the region that was asked.
+/// Whether a write is durable in the region that received it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Committed {
     Yes,
-    /// Also where nothing is said, as of reads.
+    /// Not committed, or not reported, as for reads.
     No,
     Unknown,
 }
@@ -41,8 +42,8 @@ struct ProblemDocument {
 }
 
 impl Problem {
-    /// Reads the body of an answer with an error status. Anything but a problem document becomes a problem without
-    /// code that quotes the start of the body.
+    /// Parses the body of an error response. If it is not a problem document, the result has an
+    /// empty code and quotes the start of the body.
     pub(crate) fn parse(status: u16, body: &[u8]) -> Self {
         match serde_json::from_slice::<ProblemDocument>(body) {
             Ok(document) => Self {
@@ -68,7 +69,8 @@ impl Problem {
         }
     }
 
-    /// What another protocol says in its own words. Nothing was done.
+    /// Creates a problem from another protocol's error, such as S3's. The request is treated as not
+    /// committed.
     pub(super) fn new(status: u16, code: String, detail: String) -> Self {
         Self {
             status,
@@ -78,22 +80,24 @@ impl Problem {
         }
     }
 
-    /// Whether the thing asked for does not exist, as said by a node (and not by some other server's 404).
+    /// Returns whether an Atoll node reported `not_found`. A 404 from another server does not
+    /// count.
     pub(crate) fn is_not_found(&self) -> bool {
         self.status == 404 && self.code == "not_found"
     }
 
-    /// Whether the same request may succeed a little later.
+    /// Returns whether the request may succeed if retried.
     pub(crate) fn is_temporary(&self) -> bool {
         matches!(self.status, 429 | 502 | 503 | 504)
     }
 
-    /// Whether it may have been done nevertheless. What stands between may have given up on a node that did it.
+    /// Returns whether the request may have taken effect. A proxy may have timed out on a request
+    /// that the node executed.
     pub(crate) fn may_have_run(&self) -> bool {
         self.committed != Committed::No || (self.code.is_empty() && self.is_temporary())
     }
 
-    /// What to do about it, where something can be done that the node does not say itself.
+    /// Returns advice that the node's own message does not include, if any.
     pub(crate) fn hint(&self) -> Option<String> {
         let hint = match self.code.as_str() {
             "unavailable" => "see `atoll status`",
@@ -125,7 +129,7 @@ impl fmt::Display for Problem {
     }
 }
 
-/// The start of a body that no node wrote.
+/// Returns an escaped excerpt of a body that is not a problem document.
 fn foreign(body: &[u8]) -> String {
     let start: String = String::from_utf8_lossy(body)
         .trim()

@@ -1,4 +1,4 @@
-//! What the calls of [`super::data`] take and give: the JSON of the HTTP contract and names for its parts.
+//! Request and response types for [`super::data`].
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
@@ -9,12 +9,10 @@ use crate::cli::records::RecordKind;
 use crate::cli::text;
 use crate::model::ids::{Key, Namespace};
 
-/// Where a record is, without its type.
+/// The namespace and key of a record, without its type.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct RecordName<'a> {
-    /// The namespace.
     pub(crate) namespace: &'a Namespace,
-    /// The key in it.
     pub(crate) key: &'a Key,
 }
 
@@ -33,28 +31,28 @@ impl RecordName<'_> {
     }
 }
 
-/// What goes with the bytes of a register.
+/// Options for writing a register.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct PutOptions<'a> {
-    /// Kept and given back with the bytes.
+    /// Stored with the value and returned on reads.
     pub(crate) content_type: Option<&'a str>,
-    /// The register hides itself after that long.
+    /// Number of seconds until the value expires.
     pub(crate) ttl_seconds: Option<u64>,
     /// The context of siblings that this write replaces.
     pub(crate) context: Option<&'a str>,
 }
 
-/// What a write gives back for later reads.
+/// Response metadata that later requests can refer to.
 #[derive(Debug, Serialize)]
 pub(crate) struct Receipt {
     /// The version written.
     pub(crate) version: Option<String>,
-    /// The session token that covers it.
+    /// A session token that covers the version.
     pub(crate) session: Option<String>,
-    /// What the client has seen of a register, in a namespace that keeps siblings.
+    /// The register's causal context, if the namespace keeps siblings.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) context: Option<String>,
-    /// Which node leads its partition, where a region has several.
+    /// The partition's leader, if the region has several nodes.
     #[serde(skip)]
     pub(crate) leader: Option<String>,
 }
@@ -73,15 +71,13 @@ impl From<&Answer> for Receipt {
 /// A register's visible value.
 #[derive(Debug)]
 pub(crate) struct RegisterValue {
-    /// The bytes.
     pub(crate) bytes: Bytes,
-    /// As given by the writer.
     pub(crate) content_type: Option<String>,
     /// Version and session token.
     pub(crate) receipt: Receipt,
 }
 
-/// What reading a register shows.
+/// The result of reading a register.
 #[derive(Debug)]
 pub(crate) enum RegisterAnswer {
     /// One version.
@@ -93,20 +89,19 @@ pub(crate) enum RegisterAnswer {
 /// Concurrent versions of a register.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct Siblings {
-    /// Written back with `--context`, it replaces exactly these versions.
+    /// Causal context. A write that passes it with `--context` replaces exactly these versions.
     pub(crate) context: String,
-    /// The versions.
     pub(crate) siblings: Vec<serde_json::Value>,
 }
 
-/// Which part of a listing is asked for.
+/// Filter and pagination parameters of a listing.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct PageQuery<'a> {
-    /// Only names that start so.
+    /// Only return names with this prefix.
     pub(crate) prefix: Option<&'a str>,
-    /// Only names after this one.
+    /// Only return names that sort after this one.
     pub(crate) after: Option<&'a str>,
-    /// At most so many.
+    /// Maximum number of results.
     pub(crate) limit: usize,
 }
 
@@ -121,9 +116,9 @@ impl PageQuery<'_> {
 /// A page of keys.
 #[derive(Debug, Deserialize)]
 pub(crate) struct KeysPage {
-    /// The entries as the node wrote them.
+    /// The entries as raw JSON.
     pub(crate) keys: Vec<Box<RawValue>>,
-    /// Where the next page starts.
+    /// Cursor for the next page.
     pub(crate) next: Option<String>,
 }
 
@@ -133,7 +128,7 @@ pub(super) struct Namespaces {
     pub(super) s3: Option<String>,
 }
 
-/// How much a namespace takes, and may take.
+/// Usage and quota of a namespace.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct NamespaceUse {
     pub(crate) namespace: String,
@@ -144,7 +139,7 @@ pub(crate) struct NamespaceUse {
     pub(crate) quota_bytes: Option<u64>,
 }
 
-/// The path of all records of one type.
+/// Returns the collection path for a record type.
 pub(super) fn collection(namespace: &Namespace, kind: RecordKind) -> Result<RequestPath, ClientError> {
     Ok(RequestPath::new("/v1/data")
         .segment(namespace.as_str())?

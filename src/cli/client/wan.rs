@@ -1,4 +1,4 @@
-//! The calls of the relay's control: what its links are like, and changing them.
+//! Client methods for inspecting and changing links through the WAN relay's control API.
 
 use hyper::Method;
 use serde::Serialize;
@@ -8,14 +8,15 @@ use crate::cli::lab::wan::document::LinkDocument;
 use crate::model::ids::RegionId;
 
 impl Client {
-    /// All directions of the relay.
+    /// Lists the relay's links, one per direction.
     pub(crate) async fn wan_links(&self) -> Result<Vec<LinkDocument>, ClientError> {
         let request = Request::new(Method::GET, RequestPath::new("/links"));
         self.send_json(request, &|| "list the links of the relay".to_owned())
             .await
     }
 
-    /// Changes the direction from one region to another, or both; gives what was changed.
+    /// Updates the link from one region to another, optionally in both directions, and returns the
+    /// updated links.
     pub(crate) async fn change_wan_link(
         &self,
         from: RegionId,

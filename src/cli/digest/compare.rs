@@ -1,34 +1,34 @@
-//! Comparing digests. Pure.
+//! Compares region digests. Performs no I/O.
 
 use std::collections::BTreeMap;
 
 use crate::cli::client::cluster::RegionDigest;
 
-/// What the digests prove.
+/// The overall result of comparing digests.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Verdict {
     /// All regions hold the same data.
     Equal,
-    /// At least two regions do not.
+    /// At least two regions hold different data.
     Different,
-    /// No difference was seen, but not all regions were, or there is only one.
+    /// No difference was found, but some regions did not respond or fewer than two were compared.
     Unknown,
 }
 
-/// The verdict, and where regions differ.
+/// The verdict and the partitions that differ.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct Comparison {
-    /// Over all regions.
     pub(super) verdict: Verdict,
-    /// Partitions that differ where regions have not applied the same changes yet.
+    /// Partitions that differ because the regions have not yet applied the same changes.
     pub(super) catching_up: Vec<usize>,
     /// Partitions that differ between regions that have applied the same changes.
     pub(super) diverged: Vec<usize>,
-    /// The regions cannot be of one cluster.
+    /// Whether the partition counts differ, which means the regions belong to different clusters.
     pub(super) partition_counts_differ: bool,
 }
 
-/// Compares the digests of all regions that answered; `missing` counts those that did not.
+/// Compares the digests of the regions that responded. `missing` is the number of regions that did
+/// not.
 pub(super) fn compare(digests: &BTreeMap<String, RegionDigest>, missing: usize) -> Comparison {
     let digests: Vec<&RegionDigest> = digests.values().collect();
     let partitions = digests
@@ -67,7 +67,8 @@ pub(super) fn compare(digests: &BTreeMap<String, RegionDigest>, missing: usize) 
     }
 }
 
-/// Whether two regions have the same vector, which must mean the same data, and yet differ.
+/// Returns whether two regions have the same version vector but different data, which violates
+/// convergence.
 fn is_diverged(digests: &[&RegionDigest], partition: usize) -> bool {
     let view = |digest: &&RegionDigest| {
         Some((

@@ -1,4 +1,5 @@
-//! `atoll digest`: the proof that all regions hold the same data, or where they do not.
+//! `atoll digest`: verifies that all regions hold the same data and reports the partitions that
+//! differ.
 
 mod compare;
 
@@ -17,10 +18,11 @@ use crate::cli::survey::{self, Answered};
 use crate::cli::text;
 use compare::{Comparison, Verdict, compare};
 
-/// Pause between two looks with `--wait`.
+/// Interval between polls with `--wait`.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
-/// Hexadecimal digits of a root that are shown: 48 bits tell regions apart for the eye; the comparison uses all.
+/// Number of hex digits of a root hash to display. 48 bits are enough to distinguish roots
+/// visually. The comparison uses the full hash.
 const ROOT_DIGITS_SHOWN: usize = 12;
 
 /// Arguments of `digest`.
@@ -36,12 +38,12 @@ Exits with 0 only if all regions responded and are equal, and with 1 otherwise. 
 pub(crate) struct DigestArgs {
     #[command(flatten)]
     survey: SurveyArgs,
-    /// Ask again until the regions are equal, at most so long
+    /// Poll until the regions are equal, for at most this many seconds
     #[arg(long, value_name = "SECONDS", value_parser = clap::value_parser!(u64).range(1..=86_400))]
     wait: Option<u64>,
 }
 
-/// The digests of the regions that answered, and why others did not.
+/// The digests of the regions that responded, and the errors for the remaining regions.
 #[derive(Debug, Default)]
 struct Survey {
     digests: BTreeMap<String, RegionDigest>,
@@ -70,7 +72,7 @@ pub(crate) async fn run(args: DigestArgs, context: &mut Context) -> Result<Outco
 }
 
 impl Survey {
-    /// Any node answers for its region, so a region is missing only if none of its nodes did.
+    /// Groups responses by region. A region counts as missing only if none of its nodes responded.
     fn of(answers: Vec<Answered<(Option<String>, RegionDigest)>>) -> Self {
         let mut survey = Self::default();
         for Answered { endpoint, result, .. } in answers {
@@ -159,7 +161,8 @@ mod tests {
     use crate::cli::client::ClientError;
     use crate::cli::endpoints::{BaseUrl, Endpoint};
 
-    /// What `digest` says of regions that have answered with a root, or not.
+    /// Returns the text and JSON output for the given root hashes. `None` is a node that did not
+    /// respond.
     fn say(answers: &[(&str, Option<&str>)]) -> (Vec<String>, Value) {
         let answer = |(region, root): &(&str, Option<&str>)| {
             let digest = |root: &str| {

@@ -1,4 +1,5 @@
-//! `atoll damage`: changes rows behind the back of a stopped node, as a fault of memory would. For drills and tests of the scrub.
+//! `atoll damage`: corrupts rows of a stopped node to simulate a memory fault. Used in failure
+//! drills and scrub tests.
 
 use std::error::Error;
 use std::path::PathBuf;
@@ -27,15 +28,16 @@ Flips one bit of the first byte of each value, so that `right` becomes `Right`. 
 Example:
   atoll damage --data .atoll/ap-south-1 demo greeting")]
 pub(crate) struct DamageArgs {
-    /// The data folder
+    /// Data directory of a stopped node
     #[arg(long, value_name = "DIR")]
     data: PathBuf,
-    /// Make the digest agree with the wrong rows: then only a comparison with other copies finds them
+    /// Update the digest to match the corrupt rows, so that only a comparison with other replicas
+    /// detects them
     #[arg(long)]
     with_digest: bool,
-    /// The namespace of the registers
+    /// Namespace of the registers
     namespace: Namespace,
-    /// Their keys
+    /// Keys of the registers to corrupt
     #[arg(required = true, value_parser = parse_key)]
     keys: Vec<Key>,
 }
@@ -97,7 +99,8 @@ impl DamageArgs {
     }
 }
 
-/// Where the newest value begins in the encoded row of a register; none where it is deleted or empty.
+/// Returns the offset of the newest value in an encoded register row, or `None` if the value is
+/// deleted or empty.
 fn place_of_value(row: &[u8]) -> Option<usize> {
     let Ok(Row::Register(register)) = decode_row(RecordType::Register, row) else {
         return None;

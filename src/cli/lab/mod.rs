@@ -1,4 +1,5 @@
-//! For measuring and for drills: `atoll bench`, `atoll damage`, and the relay of `atoll wan`. Must not be known to any folder of the store.
+//! Benchmarking and fault injection tools: `atoll bench`, `atoll damage` and the `atoll wan` relay.
+//! No module of the store may depend on this module.
 
 pub(super) mod bench;
 pub(super) mod damage;

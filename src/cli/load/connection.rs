@@ -1,6 +1,6 @@
-//! One connection of a load: sends its records one after another, and repeats what failed for a while.
+//! A connection of `atoll load`. Sends its records sequentially and retries transient failures.
 //!
-//! Repeating is safe, since writing a register twice is the same as writing it once.
+//! Retries are safe because writing a register is idempotent.
 
 use std::sync::Arc;
 use std::time::Instant;
@@ -16,32 +16,32 @@ use crate::cli::client::ClientError;
 use crate::cli::client::types::{PutOptions, RecordName};
 use crate::cli::limits;
 
-/// A record on its way.
+/// A queued or in-flight record.
 pub(crate) struct Job {
-    /// Where it stood in the input.
+    /// Line number in the input.
     pub(crate) line: u64,
-    /// What to write.
     pub(crate) record: Record,
-    /// Its share of the memory, given back when the job is dropped.
+    /// The record's share of the memory budget, released when the job is dropped.
     #[expect(dead_code, reason = "releases the permit on drop")]
     pub(crate) memory: OwnedSemaphorePermit,
 }
 
-/// One connection.
+/// Worker that sends the records from one queue.
 pub(crate) struct Connection {
     nodes: Arc<Nodes>,
-    /// The place of its node among them.
+    /// Index of this connection's default node in `nodes`.
     own: usize,
     shared: Arc<Shared>,
 }
 
 impl Connection {
-    /// Opens nothing yet.
+    /// Creates the worker without connecting.
     pub(crate) fn new(nodes: Arc<Nodes>, own: usize, shared: Arc<Shared>) -> Self {
         Self { nodes, own, shared }
     }
 
-    /// Works until the queue is closed. After a stop, what is still queued is only counted.
+    /// Processes jobs until the queue is closed. After the load is stopped, remaining jobs are
+    /// counted as unconfirmed.
     pub(crate) async fn run(self, mut jobs: mpsc::Receiver<Job>) {
         let shared = &self.shared;
         while let Some(job) = jobs.recv().await {
@@ -62,13 +62,14 @@ impl Connection {
         }
     }
 
-    /// `None` if the load was stopped before.
+    /// Writes a record with retries. Returns `None` if the load is stopped first.
     async fn put_with_retries(&self, record: &Record) -> Option<Result<(), ClientError>> {
         let (shared, mut failures, mut refusals) = (&self.shared, 0, 0);
         while !shared.stop.initialized() {
             let result = self.put_unless_stopped(record).await?;
             let delay = match &result {
-                // Nothing has failed: the load goes as fast as its key may. The other connections take turns with this one.
+                // Rate limiting is not a failure: the load runs at the access key's rate limit,
+                // which all connections share.
                 Err(error) if error.is_too_fast() && refusals < limits::RETRIES_MAX => {
                     refusals += 1;
                     backoff::delay(0, error.retry_after(), backoff::jitter())
@@ -80,13 +81,14 @@ impl Connection {
                 _ => return Some(result),
             };
             shared.tally.lock().counts.retries += 1;
-            // An error means that the time is over.
+            // An error only means that the delay has elapsed.
             let _ = tokio::time::timeout(delay, shared.stop.wait()).await;
         }
         None
     }
 
-    /// One attempt; `None` if the load was stopped and the answer did not come soon after.
+    /// Makes one attempt. Returns `None` if the load is stopped and no response arrives within the
+    /// grace period.
     async fn put_unless_stopped(&self, record: &Record) -> Option<Result<(), ClientError>> {
         let grace_over = async {
             self.shared.stop.wait().await;
@@ -116,7 +118,7 @@ impl Connection {
             .as_ref()
             .ok()
             .and_then(|receipt| receipt.leader.as_deref());
-        // Whoever does not answer as it should is not gone to again before another node has named it.
+        // A failure clears the cached leader until another node reports it again.
         self.nodes.told(name, leader);
         written.map(drop)
     }

@@ -1,18 +1,18 @@
-//! What spreadsheets write: two columns, with quotes around what needs them. Pure.
+//! Parses two-column CSV with optional quoting, as exported by spreadsheets. Performs no I/O.
 //!
-//! A quoted field may hold line ends, so half a record may be kept between two lines; never more than
-//! [`limits::LINE_BYTES_MAX`] of it.
+//! A quoted field may contain line breaks, so a partial record of up to [`limits::LINE_BYTES_MAX`]
+//! bytes may be buffered between lines.
 
 use csv_core::{ReadFieldResult, ReaderBuilder, Terminator};
 
 use super::record::RecordError;
 use crate::cli::limits;
 
-/// Puts records together from lines.
+/// Assembles CSV records from lines.
 #[derive(Debug)]
 pub(super) struct CsvReader {
     core: csv_core::Reader,
-    /// The fields of a record that has begun, and what there is of the next one.
+    /// Completed fields of the current record. `field` holds the field being read.
     fields: Vec<Vec<u8>>,
     field: Vec<u8>,
     bytes_held: usize,
@@ -20,7 +20,8 @@ pub(super) struct CsvReader {
 }
 
 impl CsvReader {
-    /// Sees by the first line what separates the columns: a comma, or where that is the decimal mark a semicolon; or a tab.
+    /// Detects the delimiter from the first line: a comma, a tab, or a semicolon (used in locales
+    /// with a decimal comma).
     pub(super) fn new(first_line: &[u8]) -> Self {
         let mut is_quoted = false;
         let separator = first_line.iter().find(|byte| {
@@ -39,11 +40,12 @@ impl CsvReader {
         }
     }
 
-    /// Takes a line, and gives key and value once a record is whole. A first one of these very words is the table's head.
+    /// Consumes a line and returns the key and value once a record is complete. Skips a leading
+    /// `key,value` header row.
     pub(super) fn read(&mut self, mut line: Vec<u8>) -> Option<Result<[Vec<u8>; 2], RecordError>> {
         line.push(b'\n');
         self.bytes_held += line.len();
-        // `>`: a record of full length is as long as the longest line.
+        // `>`: a record may be exactly as long as the maximum line length.
         if self.bytes_held > limits::LINE_BYTES_MAX {
             *self = Self::new(b"");
             return Some(Err(RecordError::QuoteNotClosed));
@@ -78,7 +80,6 @@ impl CsvReader {
         None
     }
 
-    /// Whether a record has begun and not ended.
     pub(super) fn is_amid(&self) -> bool {
         self.bytes_held > 0
     }

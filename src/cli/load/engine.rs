@@ -1,8 +1,11 @@
-//! Moves records from the input to the nodes over many connections.
+//! Sends records from the input to the nodes over multiple connections.
 //!
-//! Keeps: records in memory are bounded in number ([`limits::QUEUED_RECORDS_MAX`] per connection) and bytes
-//! ([`limits::IN_FLIGHT_BYTES_MAX`]); all records of one key go over one connection in the order of the input, so that
-//! the last line of a key is what stays; every line that is read is counted exactly once.
+//! Invariants:
+//!
+//! - Buffered records are bounded in number ([`limits::QUEUED_RECORDS_MAX`] per connection) and
+//!   size ([`limits::IN_FLIGHT_BYTES_MAX`]).
+//! - All records for a key use the same connection in input order, so the last line for a key wins.
+//! - Every line read is counted exactly once.
 
 use std::error::Error;
 use std::hash::{DefaultHasher, Hash as _, Hasher as _};
@@ -23,33 +26,33 @@ use crate::cli::limits;
 use crate::cli::lines::{Line, LineReader};
 use crate::model::ids::Namespace;
 
-/// What to load and how.
+/// Settings for a bulk load.
 pub(crate) struct Plan {
     pub(crate) namespace: Namespace,
-    /// `None`: the first line tells.
+    /// Input format, or `None` to detect it from the first line.
     pub(crate) format: Option<Format>,
-    /// Instead of what the lines tell.
+    /// Overrides the content type inferred for each record.
     pub(crate) content_type: Option<String>,
     pub(crate) ttl_seconds: Option<u64>,
-    /// How many requests are under way at a time.
+    /// Number of concurrent requests.
     pub(crate) connections: u16,
-    /// How often one record is tried again.
+    /// Maximum number of retries per record.
     pub(crate) retries_max: u32,
-    /// How many errors are tolerated.
+    /// Number of errors tolerated before the load stops.
     pub(crate) errors_max: u64,
 }
 
-/// What the connections of a load share.
+/// State shared by all connections of a load.
 pub(crate) struct Shared {
     pub(crate) plan: Plan,
     pub(crate) tally: Mutex<Tally>,
     pub(crate) progress: Progress,
-    /// Set to end it early. Later reasons are consequences of the first.
+    /// Set to stop the load early. Only the first reason is kept, because later ones follow from
+    /// it.
     pub(crate) stop: SetOnce<StopReason>,
 }
 
 impl Shared {
-    /// For a load that begins.
     pub(crate) fn new(plan: Plan, input_size_bytes: Option<u64>) -> Arc<Self> {
         Arc::new(Self {
             plan,
@@ -59,7 +62,8 @@ impl Shared {
         })
     }
 
-    /// Counts and reports a line that did not get in, and stops if that is one too many.
+    /// Counts and reports a line that failed to load. Stops the load if the error limit is
+    /// exceeded.
     pub(crate) fn refuse(&self, line: u64, error: &dyn Error, count: impl FnOnce(&mut Counts)) {
         let errors = {
             let mut tally = self.tally.lock();
@@ -73,7 +77,8 @@ impl Shared {
     }
 }
 
-/// Loads `input` to its end or until stopped. Connections are spread over the nodes.
+/// Loads `input` until it is exhausted or the load is stopped. Connections are spread across the
+/// nodes.
 pub(crate) async fn load(input: impl AsyncBufRead + Unpin, nodes: Nodes, shared: &Arc<Shared>) -> Summary {
     let begin = Instant::now();
     tokio::select! {
@@ -104,12 +109,12 @@ async fn feed(input: impl AsyncBufRead + Unpin, nodes: Arc<Nodes>, shared: &Arc<
         shared,
     };
     feeder.run().await;
-    // Closes the queues, so that the connections end after what is in them.
+    // Close the queues so that the connections exit after draining them.
     drop(feeder);
     while connections.join_next().await.is_some() {}
 }
 
-/// Reads the input and hands records to the connections.
+/// Reads the input and dispatches records to the connections.
 struct Feeder<'a, R> {
     lines: LineReader<R>,
     records: RecordReader,
@@ -168,7 +173,8 @@ impl<R: AsyncBufRead + Unpin> Feeder<'_, R> {
             biased;
             _ = self.shared.stop.wait() => self.shared.tally.lock().counts.unconfirmed += 1,
             memory = self.reserve(&record) => {
-                // The connections take jobs until the queues close; only a panic ends one earlier.
+                // Connections receive jobs until their queues close, so this fails only after a
+                // panic.
                 if queue.send(Job { line, record, memory }).await.is_err() {
                     self.shared.tally.lock().counts.unconfirmed += 1;
                 }

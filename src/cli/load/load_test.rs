@@ -20,14 +20,14 @@ use crate::cli::connection::RequestOptions;
 use crate::cli::endpoints::BaseUrl;
 use crate::cli::fake_node::{self, unreachable_url};
 
-/// What the fake node holds, and how it misbehaves.
+/// State and fault injection settings of the fake node.
 #[derive(Default)]
 struct Node {
     registers: Mutex<BTreeMap<String, (Vec<u8>, String)>>,
     requests: AtomicU64,
     /// Every n-th request gets 503.
     overloaded_every: u64,
-    /// Requests that get 429 before one is taken.
+    /// Number of requests that get 429 before each accepted request.
     limited_between: u64,
 }
 
@@ -175,7 +175,7 @@ async fn a_load_ends_when_its_node_stays_unreachable_after_all_retries() {
 
 #[tokio::test]
 async fn a_stopped_load_counts_what_it_did_not_confirm() {
-    // Tried again for longer than the test lasts.
+    // Retry for longer than the test runs.
     let patient = Plan {
         retries_max: u32::MAX,
         ..plan()
@@ -205,7 +205,8 @@ async fn a_stopped_load_counts_what_it_did_not_confirm() {
     assert_eq!((counts.loaded, counts.failed, counts.unconfirmed), (0, 0, 2));
 }
 
-/// One of two nodes, of which the second one leads everything; counts what it is sent.
+/// Starts one of two fake nodes and counts its writes in `counted`. The second node leads all
+/// partitions.
 async fn start_one_of_two(name: &'static str, counted: &Arc<AtomicU64>) -> Client {
     let status = axum::Json(serde_json::json!({
         "region": "us-east", "node": name, "version": "1", "state": "healthy", "partitions": 4
@@ -235,7 +236,7 @@ async fn records_go_to_the_node_that_leads_their_partition_once_it_is_known() {
     assert_eq!(summary.counts.loaded, 500);
     let (first, second) = (first.load(Ordering::Relaxed), second.load(Ordering::Relaxed));
     assert_eq!(first + second, 500);
-    // By then each connection has asked, for each partition at most once.
+    // Each connection needs at most one request per partition to discover the leader.
     assert!(
         first <= 4 * u64::from(plan().connections),
         "{first} requests needed forwarding"

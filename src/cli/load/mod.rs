@@ -1,4 +1,4 @@
-//! `atoll load`: many records from a file or a pipe into registers.
+//! `atoll load`: bulk-loads records from a file or pipe into registers.
 
 mod connection;
 mod csv;
@@ -28,7 +28,7 @@ use nodes::Nodes;
 use record::Format;
 use tally::StopReason;
 
-/// Bytes that are read at a time: a few system calls for each MiB.
+/// Read buffer size, large enough to need only a few system calls per MiB.
 const READ_BYTES: usize = 256 * 1024;
 
 /// Arguments of `load`.
@@ -42,36 +42,38 @@ Tab-separated: the text before the first tab is the key, and the rest of the lin
 
 Malformed lines and rejected records are counted and reported with their line numbers. The remaining records are still loaded, and the exit code is 1. Transient failures (429, 503, lost connections) are retried. It is safe to load the same file again.")]
 pub(crate) struct LoadArgs {
-    /// The file; `-` reads stdin
+    /// Input file; `-` reads stdin
     file: PathBuf,
-    /// Where the registers go
+    /// Namespace to load the registers into
     #[arg(long, short)]
     namespace: Namespace,
-    /// How lines are to be read [default: told by the file's name (.tsv, .csv, .ndjson, .jsonl) or the first line]
+    /// Input format [default: detected from the file extension (.tsv, .csv, .ndjson, .jsonl) or the
+    /// first line]
     #[arg(long, value_enum)]
     format: Option<Format>,
-    /// How many requests are under way at a time, each on its own connection
+    /// Number of concurrent requests, each on its own connection
     #[arg(
         long, value_name = "N", default_value_t = 64,
         value_parser = clap::value_parser!(u16).range(1..=i64::from(limits::CONNECTIONS_MAX))
     )]
     connections: u16,
-    /// Content type of all values, instead of text/plain, application/json or application/octet-stream by their looks
+    /// Content type for all values, instead of detecting text/plain, application/json or
+    /// application/octet-stream
     #[arg(long, value_name = "TYPE")]
     content_type: Option<String>,
-    /// Hide the registers after that long, in seconds
+    /// Expire the registers after this many seconds
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..))]
     ttl_seconds: Option<u64>,
-    /// How often a record is tried again that failed for a while
+    /// Maximum number of retries per record after transient failures
     #[arg(
         long, value_name = "N", default_value_t = limits::RETRIES_DEFAULT,
         value_parser = clap::value_parser!(u32).range(..=i64::from(limits::RETRIES_MAX))
     )]
     retries: u32,
-    /// Stop after more than N bad lines and failed records
+    /// Stop after more than N malformed lines and failed records
     #[arg(long, value_name = "N", default_value_t = limits::ERRORS_DEFAULT)]
     errors_max: u64,
-    /// Stop at the first bad line or failed record
+    /// Stop at the first malformed line or failed record
     #[arg(long, conflicts_with = "errors_max")]
     strict: bool,
 }
@@ -100,9 +102,10 @@ pub(crate) async fn run(args: LoadArgs, context: &mut Context) -> Result<Outcome
     Ok(Outcome::from(summary.is_complete()))
 }
 
-/// The first Ctrl-C ends the load with a summary, a second one ends the process.
+/// Stops the load with a summary on the first Ctrl-C, and exits the process on the second.
 async fn stop_on_interrupt(shared: Arc<Shared>) {
-    // Without a handler Ctrl-C ends the process at once, which only costs the summary.
+    // If the handler cannot be installed, Ctrl-C terminates the process and only the summary is
+    // lost.
     if tokio::signal::ctrl_c().await.is_ok() {
         let _ = shared.stop.set(StopReason::Interrupted);
         if tokio::signal::ctrl_c().await.is_ok() {

@@ -1,7 +1,8 @@
-//! Which node a record is sent to: the one that leads its partition, as answers have told, so that no other has to pass it on.
+//! Routes each record to the leader of its partition, as reported in earlier responses, to avoid
+//! forwarding.
 //!
-//! That is a matter of speed alone. Every node takes every record, so what is known may be old, and where it is nothing a record
-//! goes to the node of its connection.
+//! This is only an optimization. Every node accepts every record, so the cached leader may be
+//! stale. If the leader is unknown, the record goes to its connection's default node.
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 
@@ -10,29 +11,29 @@ use crate::cli::client::{Client, ClientError};
 use crate::model::ids::PartitionCount;
 use crate::model::placement::partition_of;
 
-/// No node of the load is known to lead the partition.
+/// Sentinel for a partition that none of the target nodes is known to lead.
 const UNKNOWN: usize = usize::MAX;
 
-/// The nodes that a load goes to.
+/// The target nodes of a load.
 #[derive(Debug)]
 pub(crate) struct Nodes {
     /// Never empty.
     clients: Vec<Client>,
-    /// None where it makes no difference, or is not known, who leads.
+    /// Leader cache, or `None` if leader routing is unnecessary or unavailable.
     leaders: Option<Leaders>,
 }
 
 #[derive(Debug)]
 struct Leaders {
-    /// What the nodes are called, in the order of the clients.
+    /// Node names, in the same order as the clients.
     names: Vec<String>,
     partitions: PartitionCount,
-    /// By partition: the place of its leader among the clients.
+    /// Client index of each partition's leader.
     places: Vec<AtomicUsize>,
 }
 
 impl Nodes {
-    /// One node, or several of which nothing is known.
+    /// Creates a node set without leader routing.
     pub(crate) fn new(clients: Vec<Client>) -> Self {
         assert!(!clients.is_empty(), "a load needs at least one node");
         Self {
@@ -41,7 +42,8 @@ impl Nodes {
         }
     }
 
-    /// Asks the nodes who they are. A wrong address shows at once, not as one error for each line.
+    /// Probes the nodes and sets up leader routing. A wrong address fails here instead of once per
+    /// line.
     pub(crate) async fn meet(clients: Vec<Client>) -> Result<Self, ClientError> {
         for client in &clients {
             client.probe().await?;
@@ -57,13 +59,15 @@ impl Nodes {
         self.clients.len()
     }
 
-    /// Where a record is sent to by a connection to the node at a place.
+    /// Returns the client for the record's leader, or the client at index `own` if the leader is
+    /// unknown.
     pub(crate) fn client(&self, own: usize, record: RecordName<'_>) -> &Client {
         let leader = self.leaders.as_ref().and_then(|leaders| leaders.of(record));
         &self.clients[leader.unwrap_or(own)]
     }
 
-    /// An answer has told who leads the partition of a record, or none came.
+    /// Caches the leader that a response reported for the record's partition. `None` clears the
+    /// entry.
     pub(crate) fn told(&self, record: RecordName<'_>, leader: Option<&str>) {
         if let Some(leaders) = &self.leaders {
             leaders.told(record, leader);
@@ -72,7 +76,8 @@ impl Nodes {
 }
 
 impl Leaders {
-    /// None when the nodes are not all of one region, whose leaders are its own business, or one of them does not say.
+    /// Queries the status of each node. Returns `None` if a status is unavailable or the nodes span
+    /// several regions, because each region has its own leaders.
     async fn among(clients: &[Client]) -> Option<Self> {
         let (mut names, mut regions, mut partitions) = (Vec::new(), Vec::new(), None);
         for client in clients {

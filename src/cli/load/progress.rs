@@ -1,4 +1,5 @@
-//! How a load shows on stderr: a bar on a terminal, a line now and then elsewhere. Never on stdout.
+//! Reports load progress on stderr: a progress bar on a terminal, otherwise periodic lines. Never
+//! writes to stdout.
 
 use std::io::{self, IsTerminal as _};
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -11,15 +12,15 @@ use super::tally::{Counts, Tally};
 use crate::cli::error::note;
 use crate::cli::{limits, text};
 
-/// How often the bar is renewed: fast enough to look alive.
+/// Refresh interval of the progress bar, short enough to appear responsive.
 const BAR_INTERVAL: Duration = Duration::from_millis(200);
 
-/// How often a line is written where there is no terminal: a load of an hour leaves 360 lines in a log.
+/// Interval between progress lines without a terminal. A one-hour load logs 360 lines.
 const LINE_INTERVAL: Duration = Duration::from_secs(10);
 
-/// Where progress and errors of a load go.
+/// Prints the progress and errors of a load.
 pub(crate) struct Progress {
-    /// `None` where stderr is no terminal.
+    /// `None` if stderr is not a terminal.
     bar: Option<ProgressBar>,
     input_size_bytes: Option<u64>,
     errors_printed: AtomicU64,
@@ -34,7 +35,8 @@ impl Progress {
         }
     }
 
-    /// Prints an error above the bar. After [`limits::ERRORS_PRINTED_MAX`] they are only counted.
+    /// Prints an error above the bar. Errors beyond [`limits::ERRORS_PRINTED_MAX`] are only
+    /// counted.
     pub(crate) fn error(&self, message: &str) {
         let printed = self.errors_printed.fetch_add(1, Ordering::Relaxed);
         if printed < limits::ERRORS_PRINTED_MAX {
@@ -51,7 +53,7 @@ impl Progress {
         }
     }
 
-    /// Shows how far `tally` is, for ever.
+    /// Periodically reports the progress in `tally`. Never returns.
     pub(crate) async fn follow(&self, tally: &Mutex<Tally>) {
         let interval = if self.bar.is_some() {
             BAR_INTERVAL
@@ -80,7 +82,7 @@ impl Progress {
         }
     }
 
-    /// Takes the bar away.
+    /// Clears the progress bar.
     pub(crate) fn finish(&self) {
         if let Some(bar) = &self.bar {
             bar.finish_and_clear();

@@ -1,4 +1,4 @@
-//! From a line of input to a record. Pure.
+//! Parses input lines into records. Performs no I/O.
 
 use bytes::Bytes;
 use clap::ValueEnum;
@@ -13,20 +13,20 @@ const TEXT: &str = "text/plain; charset=utf-8";
 const BINARY: &str = "application/octet-stream";
 const JSON: &str = "application/json";
 
-/// How lines are to be read.
+/// Input format.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub(crate) enum Format {
-    /// Key, tab, value; all bytes up to the line end are the value, quotes too
+    /// Key, tab, value; the value is the rest of the line, including any quotes
     Tsv,
-    /// As spreadsheets write it: two columns with a comma, semicolon or tab between, quoted where needed
+    /// Two columns separated by a comma, semicolon or tab, with optional quoting
     Csv,
     /// One object per line: {"key": "…", "value": …}
     Ndjson,
 }
 
 impl Format {
-    /// Tells by the first line that is not blank: `{` and then a quote starts an object. A key such as `{tag}name`
-    /// does not look so.
+    /// Detects the format from the first non-blank line. `{` followed by a quote or `}` means
+    /// NDJSON, so a key such as `{tag}name` is not mistaken for JSON.
     pub(crate) fn detect(line: &[u8]) -> Self {
         let object = line
             .trim_ascii_start()
@@ -47,13 +47,13 @@ pub(crate) struct RecordReader {
 }
 
 impl RecordReader {
-    /// `None`: the first line that is not blank tells the format.
+    /// Creates a reader. If `format` is `None`, it is detected from the first non-blank line.
     pub(crate) fn new(format: Option<Format>) -> Self {
         Self { format, csv: None }
     }
 
-    /// Reads a line, `None` if it was too long. Gives nothing for blank lines, such as the one that editors leave at the end,
-    /// and as long as a record goes on.
+    /// Parses one line. `line` is `None` if the line was too long. Returns `None` for blank lines
+    /// and while a CSV record is incomplete.
     pub(crate) fn read(&mut self, line: Option<Vec<u8>>) -> Option<Result<Record, RecordError>> {
         let Some(line) = line else {
             self.csv = None;
@@ -75,7 +75,7 @@ impl RecordReader {
         Some(record.and_then(Record::checked))
     }
 
-    /// What is wrong with the end of the input, if anything is.
+    /// Returns an error if the input ended in the middle of a record.
     pub(crate) fn finish(&self) -> Option<RecordError> {
         let is_amid = self.csv.as_ref().is_some_and(CsvReader::is_amid);
         is_amid.then_some(RecordError::QuoteNotClosed)
@@ -87,7 +87,7 @@ impl RecordReader {
 pub(crate) struct Record {
     pub(crate) key: Key,
     pub(crate) value: Bytes,
-    /// What the bytes are, as far as the line tells.
+    /// Content type inferred from the line.
     pub(crate) content_type: &'static str,
 }
 
@@ -117,7 +117,7 @@ pub(crate) enum RecordError {
 }
 
 impl Record {
-    /// The record, if it can be written.
+    /// Checks that the record can be written.
     fn checked(self) -> Result<Self, RecordError> {
         if matches!(self.key.as_str(), "." | "..") {
             return Err(RecordError::DotKey(self.key.as_str().to_owned()));
@@ -160,7 +160,7 @@ struct JsonRecord {
     value: Box<RawValue>,
 }
 
-/// A text becomes its own bytes, anything else its JSON as written.
+/// Parses an NDJSON line. A string value is decoded, and any other value is kept as verbatim JSON.
 fn parse_ndjson(line: &[u8]) -> Result<Record, RecordError> {
     let record: JsonRecord = serde_json::from_slice(line).map_err(RecordError::Json)?;
     let key = Key::new(&record.key)?;
@@ -269,7 +269,7 @@ mod tests {
         }
     }
 
-    /// What comes of all lines of a table.
+    /// Parses `text` as CSV and returns every record and error.
     fn table(text: &str) -> Vec<Result<(String, String), String>> {
         let mut reader = RecordReader::new(Some(Format::Csv));
         let mut records = Vec::new();
@@ -317,7 +317,7 @@ mod tests {
             ]
         );
         assert_eq!(errors("a,\"1\nb,2\n"), ["a quoted field is never closed"]);
-        // One that stands in the middle of a field opens nothing.
+        // A quote in the middle of a field does not start a quoted section.
         assert_eq!(table("a,5\" pipe\nb,2").len(), 2);
     }
 }

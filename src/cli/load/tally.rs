@@ -1,4 +1,4 @@
-//! What a load has done so far, and the summary at the end.
+//! Running statistics and final summary of a load.
 
 use std::time::Duration;
 
@@ -7,43 +7,46 @@ use serde::Serialize;
 
 use crate::cli::text;
 
-/// Longest latency that is told apart; longer ones count as this. All retries of one record take less.
+/// Highest latency that the histogram tracks. Higher values are clamped. Large enough to cover the
+/// retries of one record.
 const LATENCY_MICROS_MAX: u64 = 3_600_000_000;
 
-/// What has become of the lines of the input.
+/// Counts of input lines by outcome.
 #[derive(Debug, Clone, Copy, Default, Serialize)]
 pub(crate) struct Counts {
     pub(crate) loaded: u64,
-    /// Refused, or given up after all retries.
+    /// Records that were rejected or ran out of retries.
     pub(crate) failed: u64,
-    /// No records.
+    /// Lines that could not be parsed.
     pub(crate) malformed: u64,
-    /// Not sent, or not waited for, since the load was stopped.
+    /// Records that were unsent or unacknowledged when the load was stopped.
     pub(crate) unconfirmed: u64,
     pub(crate) retries: u64,
     pub(crate) value_bytes: u64,
 }
 
-/// A load under way.
+/// Statistics of a running load.
 pub(crate) struct Tally {
     pub(crate) counts: Counts,
     pub(crate) input_bytes: u64,
     latencies: Histogram<u64>,
 }
 
-/// Why a load ended before its input did.
+/// Reason why a load stopped before the end of its input.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "snake_case")]
 pub(crate) enum StopReason {
     /// Ctrl-C.
     Interrupted,
     TooManyErrors,
-    /// A node was still unreachable after all retries of a record: the next ones would fare no better.
+    /// A node was still unreachable after all retries of a record, so later records would also
+    /// fail.
     NodeUnreachable,
     InputFailed,
 }
 
-/// The result of a load. Latencies are from a record's first attempt to its acknowledgement, retries included.
+/// The result of a load. Latencies are from a record's first attempt to its acknowledgement,
+/// retries included.
 #[derive(Debug, Clone, Serialize)]
 pub(crate) struct Summary {
     #[serde(flatten)]
@@ -57,7 +60,7 @@ pub(crate) struct Summary {
 }
 
 impl Counts {
-    /// Lines that did not get in.
+    /// Returns the number of failed and malformed lines.
     pub(crate) fn errors(&self) -> u64 {
         self.failed + self.malformed
     }
@@ -73,7 +76,7 @@ impl Tally {
         }
     }
 
-    /// A record was acknowledged, so long after its first attempt began.
+    /// Counts an acknowledged record. `latency` is measured from the first attempt.
     pub(crate) fn record_loaded(&mut self, latency: Duration, value_bytes: usize) {
         self.counts.loaded += 1;
         self.counts.value_bytes += value_bytes as u64;
@@ -81,7 +84,7 @@ impl Tally {
         self.latencies.saturating_record(micros);
     }
 
-    /// The result after `duration`.
+    /// Builds the summary of a load that ran for `duration`.
     pub(crate) fn summarise(&self, duration: Duration, stopped: Option<StopReason>) -> Summary {
         let milliseconds = |micros: u64| micros as f64 / 1000.0;
         let quantile = |quantile| milliseconds(self.latencies.value_at_quantile(quantile));
@@ -108,7 +111,7 @@ impl Summary {
         self.counts.errors() == 0 && self.counts.unconfirmed == 0 && self.stopped.is_none()
     }
 
-    /// The summary for people, one line each.
+    /// Formats the summary as human-readable lines.
     pub(crate) fn lines(&self) -> Vec<String> {
         let counts = &self.counts;
         let mut lines = vec![format!(

@@ -1,4 +1,5 @@
-//! `atoll dev`: all regions of a regions.toml in one process, each with its own folder, ports and actors.
+//! `atoll dev`: runs all regions of a regions.toml in one process, each with its own directory,
+//! ports and actors.
 
 use std::collections::BTreeMap;
 use std::error::Error;
@@ -27,11 +28,12 @@ use crate::node::{Node, NodeOptions, StartError, version_of};
 use crate::ports::error_chain;
 use crate::transport::certificates::{CertificateFolder, ensure_dev_certificates};
 
-/// Marks a folder as one that `atoll dev` has made, and may therefore empty.
+/// Name of the file that marks a directory as managed by `atoll dev`, which allows `--fresh` to
+/// delete it.
 const MARKER: &str = "atoll-dev";
 
-/// When one node has failed, how long the others may take to start, and so to be stopped in order. What is not done then
-/// may wait for the one that has failed.
+/// After a node fails to start, the time allowed for other nodes to finish starting so that they
+/// can shut down gracefully. Nodes that take longer may be blocked on the failed node.
 const STRAGGLERS_WAIT: Duration = Duration::from_secs(5);
 
 /// Arguments of `atoll dev`.
@@ -44,30 +46,31 @@ const STRAGGLERS_WAIT: Duration = Duration::from_secs(5);
 
 Ctrl-C shuts down gracefully. A second Ctrl-C exits immediately.")]
 pub(crate) struct DevArgs {
-    /// The cluster's configuration
+    /// Cluster configuration file
     #[arg(long, value_name = "FILE", default_value = "regions.toml")]
     config: PathBuf,
-    /// Folder for the data and certificates of all regions
+    /// Directory for the data and certificates of all regions
     #[arg(long, value_name = "DIR", default_value = ".atoll")]
     data: PathBuf,
     /// Remove the data of an earlier run first
     #[arg(long)]
     fresh: bool,
-    /// Run each region with so many nodes: those of the configuration, and others beside its first one
+    /// Run N nodes in each region, adding to the configured nodes as needed
     ///
-    /// The second node of us-east-1 is us-east-2, with ports that are 100 greater, and so on. 1 to 9; each partition has at most
-    /// 7 copies that vote, the others follow.
+    /// Extra nodes are derived from the first: us-east-2 uses the ports of us-east-1 plus 100, and
+    /// so on. N is 1 to 9. Each partition has at most 7 voting replicas; any other replicas are
+    /// non-voting.
     #[arg(long, value_name = "N", value_parser = parse_nodes)]
     nodes: Option<usize>,
-    /// Put a relay between the regions that gives their links the distances of the configuration
+    /// Route inter-region traffic through a relay that simulates the configured link conditions
     #[arg(long)]
     wan: bool,
-    /// Where the relay serves its control, for `atoll wan set`, `cut`, `heal` and `show`
+    /// Address of the relay's control API, for `atoll wan set`, `cut`, `heal` and `show`
     #[arg(long, value_name = "IP:PORT", default_value = DEFAULT_CONTROL, requires = "wan")]
     wan_control: SocketAddr,
     #[command(flatten)]
     telemetry: TelemetryArgs,
-    /// Add to the clock of one region, as REGION=MS: for drills that show what a wrong clock does
+    /// Offset the clock of one region, as REGION=MS, to simulate clock skew
     #[arg(long, value_name = "REGION=MS", value_parser = parse_offset, hide = true)]
     clock_offset: Vec<(RegionId, i64)>,
 }
@@ -90,7 +93,7 @@ fn parse_offset(text: &str) -> Result<(RegionId, i64), String> {
     ))
 }
 
-/// Why the regions did not start.
+/// Errors from starting the development cluster.
 #[derive(Debug, thiserror::Error)]
 enum DevError {
     #[error(
@@ -109,7 +112,7 @@ enum DevError {
 }
 
 impl DevArgs {
-    /// Runs all regions until a signal.
+    /// Runs all regions until a signal arrives.
     pub(crate) fn run(self) -> ExitCode {
         let telemetry = self.telemetry.clone();
         super::run(|| telemetry.start_logs(), |signals| self.dev(signals))
@@ -145,7 +148,7 @@ impl DevArgs {
         if let Some(relay) = &relay {
             welcome.push_str(&relay_text(relay));
         }
-        // Whoever has closed the output may still want the regions.
+        // Keep the regions running even if stdout is closed.
         let _ = tell(&welcome);
         signals.end_of_foreground().await;
         note("stopping: waiting for in-flight requests (press Ctrl-C again to exit immediately)");
@@ -154,7 +157,7 @@ impl DevArgs {
         Ok(())
     }
 
-    /// The configuration with all nodes that are to run.
+    /// Loads the configuration and adds the nodes requested by `--nodes`.
     fn load(&self) -> Result<ClusterConfig, ConfigError> {
         let mut config = ClusterConfig::load(&self.config)?;
         if let Some(nodes) = self.nodes {
@@ -217,7 +220,9 @@ async fn start(
     Ok(started.map_err(failed)?)
 }
 
-/// All nodes in the order given, or the first error, without waiting for ever for those that wait for one that has failed.
+/// Waits for all nodes to start and returns them in order. If one fails, stops the started nodes
+/// and returns the first error, without waiting indefinitely for nodes that depend on the failed
+/// one.
 async fn all_or_none(
     starting: impl Iterator<Item = impl Future<Output = Result<Node, Box<dyn Error>>>>,
 ) -> Result<Vec<Node>, Box<dyn Error>> {
@@ -237,7 +242,7 @@ async fn all_or_none(
                     failure = Some(error);
                     timeout = STRAGGLERS_WAIT;
                 }
-                // One error is returned; the others are not hidden.
+                // Only the first error is returned, so print the rest.
                 Some(_) => note(&format!("error: {}", error_chain(&*error))),
             },
             Ok(None) | Err(_) => break,
@@ -257,7 +262,7 @@ async fn stop_all(nodes: Vec<Node>) {
     join_all(nodes.into_iter().map(Node::stop)).await;
 }
 
-/// Makes the folder, and empties it first if that is asked for and it is ours.
+/// Creates the data directory. With `fresh`, first deletes it if it contains the marker file.
 fn prepare_folder(path: &Path, fresh: bool) -> Result<(), DevError> {
     let failed = |source| DevError::Folder {
         path: path.to_owned(),

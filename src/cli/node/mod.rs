@@ -1,4 +1,4 @@
-//! Commands that run nodes or look into their folders.
+//! Commands that run nodes or inspect their data directories.
 
 mod dev;
 mod serve;
@@ -19,7 +19,7 @@ use crate::ports::error_chain;
 use crate::storage::permissions;
 use signals::Signals;
 
-/// Prints why a command failed.
+/// Prints an error with its causes and returns the failure exit code.
 pub(super) fn fail(error: &dyn Error) -> ExitCode {
     note(&format!("error: {}", error_chain(error)));
     ExitCode::FAILURE

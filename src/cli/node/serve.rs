@@ -1,4 +1,4 @@
-//! `atoll serve`: one node, as in production.
+//! `atoll serve`: runs a single node, for production.
 
 use std::error::Error;
 use std::ffi::OsString;
@@ -28,25 +28,27 @@ Ctrl-C or SIGTERM shuts down gracefully, and a second signal exits immediately. 
 SIGHUP reloads regions.toml, the certificates and auth.key, like `atoll config reload`.
 After SIGTERM, probes return 503 for [http] drain_ms before requests are rejected, so that load balancers can route traffic elsewhere.")]
 pub(crate) struct ServeArgs {
-    /// The cluster's configuration
+    /// Cluster configuration file
     #[arg(long, value_name = "FILE", default_value = "regions.toml")]
     config: PathBuf,
     /// The region of this node
     #[arg(long, value_name = "REGION")]
     region: RegionId,
-    /// This node, as in regions.toml
+    /// Name of this node in regions.toml
     #[arg(long, value_name = "NODE")]
     node: NodeId,
-    /// Folder for this node's data; created if missing
+    /// Data directory of this node; created if missing
     #[arg(long, value_name = "DIR")]
     data: PathBuf,
-    /// Folder with ca.pem, NODE.pem and NODE.key, and the files of the table `https`; what changes there is used within seconds [default: `certs` beside the configuration]
+    /// Directory with ca.pem, NODE.pem, NODE.key and the files named in the `https` table; changes
+    /// take effect within seconds [default: `certs` next to the configuration file]
     #[arg(long, value_name = "DIR", env = "ATOLL_CERTS", value_parser = OsStringValueParser::new())]
     certs: Option<OsString>,
-    /// Dial a region there instead of at its address in regions.toml, as through `atoll wan`; may be given several times
+    /// Override a region's address from regions.toml, for example to use `atoll wan`; can be
+    /// repeated
     ///
-    /// Where the region has several nodes, each is named by itself: NODE=HOST:PORT. Who answers is checked by its certificate
-    /// all the same.
+    /// For a region with several nodes, specify each as NODE=HOST:PORT. Peers are still
+    /// authenticated by their certificates.
     #[arg(long, value_name = "REGION=HOST:PORT", value_parser = parse_peer)]
     peer: Vec<(RegionId, HostPort)>,
     /// Start a new incarnation of the region
@@ -55,16 +57,17 @@ pub(crate) struct ServeArgs {
     /// snapshot. Use this option only if `atoll status` recommends it.
     #[arg(long)]
     new_incarnation: bool,
-    /// Begin with no data, where no region of the cluster has any yet and others start later
+    /// Start with no data, to bootstrap a new cluster before all regions are running
     ///
-    /// A node with an empty data folder gets everything from the other regions. When none of them has data it begins empty by itself,
-    /// once each has said so. Give this if one of them cannot be reached yet. If it does have data, clients are told here that there
-    /// is none.
+    /// A node with an empty data directory resyncs from the other regions, and starts empty only
+    /// after all of them have reported having no data. Use this option if one of them is not
+    /// reachable yet. If that region does have data, this node reports the data to clients as
+    /// nonexistent.
     #[arg(long)]
     begin_empty: bool,
     #[command(flatten)]
     telemetry: TelemetryArgs,
-    /// Add this to the system's clock: for drills that show what a wrong clock does
+    /// Offset the system clock to simulate clock skew
     #[arg(
         long,
         value_name = "MS",
@@ -85,7 +88,7 @@ fn parse_peer(text: &str) -> Result<(RegionId, HostPort), String> {
 }
 
 impl ServeArgs {
-    /// Runs the node until a signal.
+    /// Runs the node until a signal arrives.
     pub(crate) fn run(self) -> ExitCode {
         let telemetry = self.telemetry.clone();
         super::run(|| telemetry.start_logs(), |signals| self.serve(signals))
@@ -104,7 +107,7 @@ impl ServeArgs {
             region: self.region,
             node: self.node,
             data: self.data,
-            // Empty is what is left of a variable that nobody has filled.
+            // Treat an empty environment variable as unset.
             certificates: self
                 .certs
                 .filter(|folder| !folder.is_empty())
@@ -159,7 +162,8 @@ fn load(path: &Path, own: &RegionId, peers: &[(RegionId, HostPort)]) -> Result<C
     Ok(config)
 }
 
-/// Goes over to another configuration; where that fails, back to the one before. Whether it has gone over.
+/// Applies a new configuration, rolling back to the previous one on failure. Returns whether the
+/// new configuration was applied.
 async fn go_over(
     node: &mut Node,
     file: &ConfigFile,

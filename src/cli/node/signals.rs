@@ -9,18 +9,18 @@ use tokio::signal::unix::{Signal, SignalKind, signal};
 
 use crate::cli::error::note;
 
-/// What is asked of a server.
+/// A signal received by a server.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Asked {
-    /// A person at a terminal wants it to end, and waits for it.
+    /// SIGINT: an interactive shutdown request.
     Interrupt,
-    /// A supervisor wants it to end, as in production.
+    /// SIGTERM: a shutdown request from a process supervisor.
     Terminate,
-    /// Its files have changed, or its terminal is gone.
+    /// SIGHUP: a reload request, or the terminal was closed.
     HangUp,
 }
 
-/// The signals that a server follows.
+/// Listeners for the signals that a server handles.
 pub(crate) struct Signals {
     interrupt: Signal,
     terminate: Signal,
@@ -39,7 +39,7 @@ impl Signals {
         })
     }
 
-    /// Waits for one of them.
+    /// Waits for the next signal.
     pub(crate) async fn next(&mut self) -> Asked {
         tokio::select! {
             _ = self.interrupt.recv() => Asked::Interrupt,
@@ -61,7 +61,7 @@ impl Signals {
         while self.next().await == Asked::HangUp && !self.has_terminal {}
     }
 
-    /// Runs `stopping` to its end, unless another signal asks for that: then the process ends at once.
+    /// Runs `stopping` to completion. Exits the process immediately on another SIGINT or SIGTERM.
     pub(crate) async fn or_at_once(&mut self, stopping: impl Future<Output = ()>) {
         tokio::select! {
             () = stopping => {}

@@ -1,4 +1,4 @@
-//! Options of servers about what they tell: logs, and traces for a collector.
+//! Logging and tracing options for servers.
 
 use std::sync::Arc;
 
@@ -10,38 +10,40 @@ use crate::node::{Logs, OtlpError, OtlpSink, init_telemetry};
 use crate::ports::error_chain;
 use crate::ports::spans::SpanSink;
 
-/// Where programs find the collector of their machine.
+/// Standard environment variable for the OpenTelemetry collector endpoint.
 const COLLECTOR_VARIABLE: &str = "OTEL_EXPORTER_OTLP_ENDPOINT";
 
-/// What a server tells, and to whom.
+/// Logging and tracing options.
 #[derive(Debug, Clone, Args)]
 pub(crate) struct TelemetryArgs {
-    /// How logs look; they go to standard error
+    /// Format of the logs, which are written to standard error
     #[arg(long, value_enum, value_name = "FORMAT", default_value_t = Format::Text)]
     log_format: Format,
     /// The same as --log-format json
     #[arg(long, hide = true)]
     log_json: bool,
-    /// Export traces to this OpenTelemetry collector: OTLP over HTTP, such as http://127.0.0.1:4318 [env: OTEL_EXPORTER_OTLP_ENDPOINT]
+    /// Export traces to this OpenTelemetry collector: OTLP over HTTP, such as http://127.0.0.1:4318
+    /// [env: OTEL_EXPORTER_OTLP_ENDPOINT]
     #[arg(long, value_name = "URL")]
     otlp_endpoint: Option<BaseUrl>,
-    /// How many of a hundred requests without a `traceparent` begin a trace, where traces are exported; those with one go by it
+    /// Percentage of requests without a `traceparent` header to trace when exporting; other
+    /// requests follow the header's sampling flag
     #[arg(long = "trace-sample-percent", value_name = "PERCENT", default_value = "1", value_parser = parse_percent)]
     sampled_per_million: u64,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 enum Format {
-    /// Lines for people
+    /// Human-readable lines
     Text,
-    /// One JSON object per line; those of a request that is traced have its `trace_id` in `span`
+    /// One JSON object per line; events of a traced request include its `trace_id` in `span`
     Json,
 }
 
-/// In millionths.
+/// Parses a percentage into parts per million.
 fn parse_percent(text: &str) -> Result<u64, String> {
     let percent = text.parse::<f64>().ok();
-    // Also what is no number compares so.
+    // The range check also rejects NaN.
     let percent = percent.filter(|percent| (0.0..=100.0).contains(percent));
     let percent = percent.ok_or("use a number from 0 to 100")?;
     #[expect(
@@ -52,7 +54,7 @@ fn parse_percent(text: &str) -> Result<u64, String> {
     Ok((percent * 10_000.0).round() as u64)
 }
 
-/// The traces of a server.
+/// Trace exporter and sampling rate of a server.
 #[derive(Default)]
 pub(crate) struct Traces {
     sink: Option<Arc<OtlpSink>>,
@@ -60,12 +62,13 @@ pub(crate) struct Traces {
 }
 
 impl TelemetryArgs {
-    /// Starts logging, until what it gives is dropped.
+    /// Starts logging. Logging stops when the returned guard is dropped.
     pub(crate) fn start_logs(&self) -> Logs {
         init_telemetry(self.log_json || self.log_format == Format::Json)
     }
 
-    /// Starts exporting traces, if that is wanted. To be called on the runtime.
+    /// Starts exporting traces if a collector is configured. Must be called within the Tokio
+    /// runtime.
     pub(crate) fn start_traces(&self) -> Result<Traces, OtlpError> {
         let Some(endpoint) = self.collector() else {
             return Ok(Traces::default());
@@ -84,8 +87,10 @@ impl TelemetryArgs {
         })
     }
 
-    /// The collector that is given, or that of the environment. The latter is for all programs of a machine, so one that Atoll cannot
-    /// use is no reason not to start; an empty one is none, as the specification of these variables has it.
+    /// Returns the collector endpoint from the command line or the environment.
+    ///
+    /// Other programs share the environment variable, so an unusable value does not prevent
+    /// startup. An empty value counts as unset, as the OpenTelemetry specification requires.
     fn collector(&self) -> Option<BaseUrl> {
         if let Some(given) = &self.otlp_endpoint {
             return Some(given.clone());
@@ -110,7 +115,7 @@ fn note_unusable(error: &dyn std::error::Error) {
 }
 
 impl Traces {
-    /// What a node needs to know of them.
+    /// Returns the tracing options for a node.
     pub(crate) fn options(&self) -> TraceOptions {
         let sink = self.sink.clone();
         TraceOptions {
@@ -119,10 +124,10 @@ impl Traces {
         }
     }
 
-    /// Exports what is left.
+    /// Flushes the remaining spans.
     pub(crate) async fn finish(self) {
         if let Some(sink) = self.sink {
-            // It waits for the collector. An error means that the runtime stops.
+            // Flushing blocks on the collector. An error means that the runtime is shutting down.
             let _ = tokio::task::spawn_blocking(move || sink.finish()).await;
         }
     }

@@ -1,4 +1,4 @@
-//! `atoll verify`: checks the data folder of a stopped node.
+//! `atoll verify`: checks the data directory of a stopped node.
 
 use std::path::PathBuf;
 use std::process::ExitCode;
@@ -25,21 +25,22 @@ Example:
   atoll verify --data .atoll/us-east-1"
 )]
 pub(crate) struct VerifyArgs {
-    /// The data folder
+    /// Data directory of a stopped node
     #[arg(long, value_name = "DIR")]
     data: PathBuf,
-    /// The node should have had time for everything: no chunk may be missing or unused
+    /// Treat missing and unused chunks as errors
     ///
-    /// When it was stopped `atoll status` said that it lacked no chunks, and it had run for longer than it keeps unused ones.
+    /// Use this if `atoll status` reported no missing chunks before the node was stopped, and the
+    /// node ran for longer than the grace period for unused chunks.
     #[arg(long)]
     strict: bool,
-    /// For how long the node keeps unused chunks: `garbage_grace_ms` in regions.toml
+    /// Grace period for unused chunks: `garbage_grace_ms` in regions.toml
     #[arg(long, value_name = "MS", default_value_t = 86_400_000)]
     garbage_grace_ms: u64,
 }
 
 impl VerifyArgs {
-    /// Verifies, prints, and gives the exit code.
+    /// Verifies the data directory, prints the report and returns the exit code.
     pub(crate) fn run(self, as_json: bool) -> ExitCode {
         permissions::create_private_files();
         if let Err(error) = permissions::check_owner(&self.data) {
@@ -78,7 +79,7 @@ fn show(report: &VerifyReport, is_strict: bool, as_json: bool) -> ExitCode {
     } else {
         describe(report, is_strict)
     };
-    // Whoever has closed the output still gets the exit code.
+    // The exit code reports the result even if stdout is closed.
     match tell(&text) {
         Err(error) if !matches!(error, CliError::OutputClosed) => error.report(),
         _ if is_fine => ExitCode::SUCCESS,

@@ -1,4 +1,5 @@
-//! Checksums of objects, put together of those of their parts: so parts can be sent, fetched and checked in any order.
+//! Object checksums that are combined from part checksums, so that parts can be transferred and
+//! verified in any order.
 
 use std::fs::File;
 use std::io::{self, Read as _};
@@ -11,7 +12,7 @@ use hyper::HeaderMap;
 
 use crate::cli::limits;
 
-/// A kind of checksum.
+/// A checksum algorithm and its S3 header.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub(super) struct Kind {
     header: &'static str,
@@ -19,14 +20,14 @@ pub(super) struct Kind {
     size_bytes: usize,
 }
 
-/// What is sent: [`CHECKSUM`](crate::cli::client::s3::CHECKSUM).
+/// The algorithm that this client uses for uploads: [`CHECKSUM`](crate::cli::client::s3::CHECKSUM).
 pub(super) const CRC64NVME: Kind = Kind {
     header: "x-amz-checksum-crc64nvme",
     algorithm: CrcAlgorithm::Crc64Nvme,
     size_bytes: 8,
 };
 
-/// What other clients send.
+/// Algorithms that other clients may have used.
 const OTHERS: [Kind; 2] = [
     Kind {
         header: "x-amz-checksum-crc32c",
@@ -40,7 +41,7 @@ const OTHERS: [Kind; 2] = [
     },
 ];
 
-/// The checksum of some bytes.
+/// Checksum and length of a byte sequence.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub(super) struct Checksum {
     kind: Kind,
@@ -57,7 +58,6 @@ impl Checksum {
         }
     }
 
-    /// That of a file.
     pub(super) fn of_file(kind: Kind, path: &Path) -> io::Result<Self> {
         let mut file = File::open(path)?;
         let (mut all, mut part) = (Self::new(kind, &[]), Vec::new());
@@ -73,7 +73,7 @@ impl Checksum {
         }
     }
 
-    /// That of these bytes with others behind them.
+    /// Returns the checksum of this data followed by the data of `next`.
     pub(super) fn followed_by(self, next: Self) -> Self {
         Self {
             value: checksum_combine(self.kind.algorithm, self.value, next.value, next.bytes),
@@ -82,21 +82,23 @@ impl Checksum {
         }
     }
 
-    /// Of how many bytes it is.
+    /// Returns the number of bytes covered.
     pub(super) fn bytes(&self) -> u64 {
         self.bytes
     }
 
-    /// As headers have it.
+    /// Returns the Base64 encoding used in headers.
     pub(super) fn text(&self) -> String {
         let bytes = self.value.to_be_bytes();
         STANDARD.encode(&bytes[bytes.len() - self.kind.size_bytes..])
     }
 }
 
-/// What an object says of all its bytes: a kind of checksum that is known here, and what it is.
+/// Returns the algorithm and value of the full-object checksum in `headers`, or `None` if there is
+/// no supported one.
 pub(super) fn told(headers: &HeaderMap) -> Option<(Kind, String)> {
-    // That of an object of parts may be one of their checksums.
+    // A multipart object may have a composite checksum, which covers the part checksums instead of
+    // the data.
     let of_parts = |kind: &&str| kind.eq_ignore_ascii_case("COMPOSITE");
     let header = |name: &str| headers.get(name)?.to_str().ok();
     if header("x-amz-checksum-type").as_ref().is_some_and(of_parts) {

@@ -1,4 +1,4 @@
-//! Folders of this machine, and the keys that their files have.
+//! Maps between files in local directories and object keys.
 
 use std::path::{Path, PathBuf};
 
@@ -6,8 +6,8 @@ use crate::cli::client::s3::ObjectName;
 use crate::cli::error::CliError;
 use crate::cli::object::put::LocalFile;
 
-/// All files of a folder and of those in it, with what they become. Links to files count as files; those to folders are not followed, since
-/// they may lead in a circle.
+/// Recursively lists the files in a directory with their object names. Follows symlinks to files,
+/// but not symlinks to directories, which could form a cycle.
 pub(super) fn files_in(folder: &Path, below: &ObjectName) -> Result<Vec<LocalFile>, CliError> {
     let (mut files, mut folders) = (Vec::new(), vec![(folder.to_owned(), below.key.clone())]);
     while let Some((folder, prefix)) = folders.pop() {
@@ -48,7 +48,8 @@ pub(super) fn files_in(folder: &Path, below: &ObjectName) -> Result<Vec<LocalFil
     Ok(files)
 }
 
-/// Where an object goes in a folder; none if its key leads out of that, or to the place of another one.
+/// Returns the path for an object within a directory, or `None` if the key would escape the
+/// directory or alias the path of another key.
 pub(super) fn place_in(folder: &Path, below: &str, key: &str) -> Option<PathBuf> {
     let rest = key.strip_prefix(below)?;
     let is_name = |part: &str| !matches!(part, "" | "." | "..") && !part.contains('\0');

@@ -1,5 +1,6 @@
-//! `atoll object get`: objects become files. A file takes its place only when all of its bytes are there and right; until then they are in one
-//! beside it, with which a later try goes on.
+//! `atoll object get`: downloads objects to files. Data is written to a partial file next to the
+//! destination and renamed once it is complete and verified. A later attempt resumes from the
+//! partial file.
 
 use std::io::Write as _;
 use std::path::{Path, PathBuf};
@@ -30,10 +31,11 @@ To resume an interrupted download, run the command again.")]
 pub(crate) struct GetArgs {
     /// BUCKET/KEY
     from: ObjectName,
-    /// The file, or a folder; `-` writes to stdout [default: its name, in this folder]
+    /// Destination file or directory; `-` writes to stdout [default: the object's name in the
+    /// current directory]
     #[arg(default_value = ".")]
     to: PathBuf,
-    /// All objects whose keys begin with this one and a slash, into a folder
+    /// Download all objects under KEY/ into a directory
     #[arg(long, short)]
     recursive: bool,
     #[command(flatten)]
@@ -85,7 +87,7 @@ async fn get_all(
     context: &mut Context,
 ) -> Result<Outcome, CliError> {
     let listed = pages(transfer.s3, below, None).map_ok(|page| {
-        // What is known of the sizes before: a page has a thousand objects.
+        // The expected total grows with each page of up to 1,000 objects.
         transfer
             .progress
             .expect(page.contents.iter().map(|object| object.size).sum());
@@ -98,7 +100,7 @@ async fn get_all(
             key: object.key,
         };
         let Some(path) = place_in(folder, &below.key, &from.key) else {
-            // Other tools make an empty object where they would have a folder.
+            // Other tools create empty objects as directory markers. Skip these silently.
             if object.size > 0 || !from.key.ends_with('/') {
                 let shown = text::escape(&from.key);
                 note(&format!(
@@ -112,7 +114,7 @@ async fn get_all(
             .await?;
         match head {
             Some(head) => transfer.get_file(from, &head, &path).await,
-            // It was deleted just now.
+            // The object was deleted after it was listed.
             None => Ok(Moved::unchanged(from, object.size)),
         }
     });
@@ -131,7 +133,7 @@ impl Transfer<'_> {
         let _place = self.place(Some(head.size)).await;
         let before = path.metadata();
         if before.as_ref().is_ok_and(|before| !before.is_file()) {
-            // A device would be replaced.
+            // The final rename would replace a special file such as a device.
             let path = path.display();
             return Err(CliError::Usage(format!(
                 "{path} is not a regular file: use - to write to stdout"
@@ -163,7 +165,7 @@ impl Transfer<'_> {
         let write = |bytes: &[u8]| file.write_all(bytes).map_err(failed);
         if let Err(error) = self.fetch(from, head, there, write).await {
             if matches!(error, CliError::Input(_)) {
-                // It would never get right.
+                // Resuming from a corrupt partial file could never succeed.
                 let _ = std::fs::remove_file(&partial);
             }
             return Err(error);
@@ -172,7 +174,8 @@ impl Transfer<'_> {
         Ok(Moved::new(from, head.size))
     }
 
-    /// Hands out the bytes of an object behind those that are there, in order, and checks all of them.
+    /// Passes the rest of an object to `write` in order and verifies the whole object. `there` is
+    /// the checksum of the prefix that was already downloaded.
     async fn fetch(
         &self,
         from: &ObjectName,
@@ -213,7 +216,8 @@ fn kind_of(head: &ObjectHead) -> Kind {
     checksum::told(&head.headers).map_or(CRC64NVME, |(kind, _)| kind)
 }
 
-/// Where bytes are until all of them are there. Those of another object are never taken for them: entity tags differ.
+/// Returns the path of the partial file. The name includes the ETag, so a download never resumes
+/// from another object's data.
 fn partial(path: &Path, etag: &str) -> PathBuf {
     let etag: String = etag.chars().filter(char::is_ascii_alphanumeric).collect();
     let mut name = path.file_name().map(ToOwned::to_owned).unwrap_or_default();

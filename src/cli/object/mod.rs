@@ -1,4 +1,5 @@
-//! `atoll object`: objects and folders of them over S3, for people. Programs have better clients: docs/s3.md.
+//! `atoll object`: transfers and manages objects over S3, for interactive use. Applications should
+//! use an S3 SDK; see docs/s3.md.
 
 mod checksum;
 mod folder;
@@ -27,10 +28,11 @@ use crate::model::access::AccessKeyId;
 use checksum::{Checksum, Kind};
 use transfer::{Moved, Transfer};
 
-/// Where S3 is.
+/// S3 connection options.
 #[derive(Debug, Args)]
 pub(crate) struct S3Args {
-    /// The address for S3 of a node or a balancer [default: where the node of --endpoint says that it serves it]
+    /// S3 address of a node or load balancer [default: the address advertised by the --endpoint
+    /// node]
     #[arg(
         long = "s3-endpoint",
         env = "ATOLL_S3_ENDPOINT",
@@ -42,7 +44,7 @@ pub(crate) struct S3Args {
 }
 
 impl S3Args {
-    /// A client that shows the key which other commands show to the node.
+    /// Creates an S3 client that uses the same access key as the other commands.
     pub(crate) async fn client(&self, connection: &ConnectionArgs) -> Result<S3Client, CliError> {
         let node = connection.nodes().swap_remove(0);
         let endpoint = match &self.endpoint {
@@ -78,10 +80,10 @@ impl S3Args {
     }
 }
 
-/// How many requests there are at a time.
+/// Request concurrency option.
 #[derive(Debug, Args)]
 struct RequestsArg {
-    /// Requests at a time, with 8 MiB each
+    /// Number of concurrent requests of 8 MiB each
     #[arg(
         long, value_name = "N", default_value_t = limits::OBJECT_REQUESTS_DEFAULT,
         value_parser = clap::value_parser!(u16).range(1..=i64::from(limits::OBJECT_REQUESTS_MAX))
@@ -101,20 +103,20 @@ pub(crate) struct ObjectArgs {
 /// Subcommands of `object`.
 #[derive(Debug, Subcommand)]
 enum ObjectCommand {
-    /// Make objects of a file, a folder or stdin
+    /// Upload a file, a directory or stdin
     Put(put::PutArgs),
-    /// Write objects to files, a folder or stdout
+    /// Download objects to a file, a directory or stdout
     Get(get::GetArgs),
     /// List objects
     #[command(visible_alias = "ls")]
     List {
         /// BUCKET, or BUCKET/PREFIX
         place: ObjectName,
-        /// Also those behind further slashes
+        /// List all nested objects instead of grouping them at the next slash
         #[arg(long, short)]
         recursive: bool,
     },
-    /// Show what is known of an object without its bytes
+    /// Show an object's metadata
     Stat {
         /// BUCKET/KEY
         object: ObjectName,
@@ -123,17 +125,17 @@ enum ObjectCommand {
     Rm {
         /// BUCKET/KEY
         object: ObjectName,
-        /// All objects whose keys begin with this one and a slash; of a bucket all
+        /// Delete all objects under KEY/, or all objects in the bucket if no key is given
         #[arg(long, short)]
         recursive: bool,
     },
-    /// Copy objects inside the store: no byte passes here
+    /// Copy objects on the server without downloading them
     Cp {
         /// BUCKET/KEY
         from: ObjectName,
-        /// BUCKET/KEY; behind a slash the object keeps the end of its name
+        /// BUCKET/KEY; if it ends with a slash, the source's base name is appended
         to: ObjectName,
-        /// All objects whose keys begin with this one and a slash
+        /// Copy all objects under KEY/
         #[arg(long, short)]
         recursive: bool,
     },
@@ -214,13 +216,13 @@ async fn list(
                 text::escape(&object.key)
             ))?;
         }
-        // The reader of a pipe gets each page when it is there.
+        // Flush so that a pipe receives each page as it arrives.
         output.flush()?;
     }
     Ok(Outcome::Success)
 }
 
-/// Does something with all objects below a place.
+/// Applies an action to every object under a prefix.
 async fn each(
     below: &ObjectName,
     s3: &S3Client,
@@ -244,13 +246,13 @@ async fn each(
     transfer.run(acting, context).await
 }
 
-/// A listing, page by page.
+/// Streams the pages of a listing.
 fn pages<'a>(
     s3: &'a S3Client,
     place: &'a ObjectName,
     delimiter: Option<&'a str>,
 ) -> impl Stream<Item = Result<ObjectsPage, CliError>> + 'a {
-    // None at the end; else what the next page comes after.
+    // The state is the cursor for the next page, or `None` after the last page.
     let begin: Option<Option<String>> = Some(None);
     stream::try_unfold(begin, move |after| async move {
         let Some(after) = after else { return Ok(None) };
@@ -260,7 +262,7 @@ fn pages<'a>(
     })
 }
 
-/// The object, if a name is that of one and not of a bucket: else a command would be about the bucket.
+/// Checks that `name` includes a key. Without one, the request would operate on the bucket itself.
 fn named(name: &ObjectName) -> Result<&ObjectName, CliError> {
     if name.key.is_empty() {
         let bucket = &name.bucket;
@@ -271,7 +273,7 @@ fn named(name: &ObjectName) -> Result<&ObjectName, CliError> {
     Ok(name)
 }
 
-/// What objects in a folder have before their names.
+/// Converts a name to a directory prefix by ending a non-empty key with a slash.
 fn below(mut name: ObjectName) -> ObjectName {
     if !name.key.is_empty() && !name.key.ends_with('/') {
         name.key.push('/');
@@ -279,7 +281,8 @@ fn below(mut name: ObjectName) -> ObjectName {
     name
 }
 
-/// Where a copy goes: behind a slash it keeps the end of its name.
+/// Returns the destination of a copy. If `to` is a bucket or ends with a slash, the base name of
+/// `from` is appended.
 fn inside(mut to: ObjectName, from: &ObjectName) -> ObjectName {
     if to.key.is_empty() || to.key.ends_with('/') {
         to.key.push_str(from.key.rsplit('/').next().unwrap_or_default());
@@ -292,7 +295,7 @@ fn absent(object: &ObjectName) -> Outcome {
     Outcome::Negative
 }
 
-/// What an object says of itself, but for what is about the answer.
+/// Returns an object's size and headers, excluding headers that only describe the HTTP response.
 fn describe(head: &ObjectHead) -> Map<String, Value> {
     let about_answer = ["connection", "date", "accept-ranges", "server", "content-length"];
     let headers = head.headers.iter();
@@ -305,7 +308,7 @@ fn describe(head: &ObjectHead) -> Map<String, Value> {
     size.into_iter().chain(headers).collect()
 }
 
-/// Reads a file where nobody else waits for it.
+/// Computes a file's checksum on the blocking thread pool.
 async fn checksum_of_file(kind: Kind, path: &Path) -> Result<Checksum, CliError> {
     let file = path.to_owned();
     let reading = tokio::task::spawn_blocking(move || Checksum::of_file(kind, &file));

@@ -1,4 +1,5 @@
-//! Objects that break off on their way go on, and only what is right takes its place.
+//! Tests that interrupted transfers resume and that only verified downloads replace the
+//! destination.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -20,13 +21,13 @@ use crate::cli::fake_node;
 
 const MIB: usize = 1024 * 1024;
 
-/// As much of S3 as these commands use, with one object.
+/// A minimal S3 server with a single object.
 #[derive(Default)]
 struct FakeS3 {
     object: Option<Bytes>,
-    /// Those of its one upload.
+    /// Parts of the only multipart upload.
     parts: BTreeMap<u32, Bytes>,
-    /// Parts and ranges that were sent since somebody looked.
+    /// Parts and ranges transferred since the test last cleared this list.
     sent: Vec<String>,
 }
 
@@ -114,7 +115,7 @@ async fn start(fake: &Shared) -> S3Client {
     S3Client::new(url, &RequestOptions::for_test(), ShownKey::stranger()).unwrap()
 }
 
-/// Bytes of which each MiB is another one.
+/// Returns `mib` MiB of data in which each MiB is distinct.
 fn bytes(mib: u8) -> Bytes {
     let parts: Vec<_> = (0..mib).map(|number| vec![number; MIB]).collect();
     parts.concat().into()
@@ -136,7 +137,7 @@ async fn an_upload_goes_on_with_the_parts_that_are_missing() {
         object: name(),
     };
     std::fs::write(&file.path, &bytes).unwrap();
-    // The second one is of another file.
+    // The second part belongs to a different file.
     let left = [(1, bytes.slice(..8 * MIB)), (2, Bytes::from_static(b"x"))];
     fake.lock().parts = left.into();
     let transfer = Transfer::new(&s3, 4, true);
@@ -174,7 +175,7 @@ async fn a_download_goes_on_and_only_what_is_right_takes_its_place() {
             .is_unchanged
     );
 
-    // What was left is not what the object begins with.
+    // The partial file is not a prefix of the object.
     std::fs::write(&path, "mine").unwrap();
     std::fs::write(&partial, "wrong").unwrap();
     let error = transfer.get_file(&name(), &head, &path).await.unwrap_err();

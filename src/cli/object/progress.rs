@@ -1,4 +1,4 @@
-//! How objects on their way show on a terminal: a bar with their rate, and how long they will take. Nothing elsewhere.
+//! Progress bar for object transfers, with throughput and remaining time. Shown only on a terminal.
 
 use std::io::{self, IsTerminal as _};
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -8,23 +8,25 @@ use std::time::Duration;
 use indicatif::{ProgressBar, ProgressStyle};
 use parking_lot::Mutex;
 
-/// How often the bar is renewed: fast enough to look alive.
+/// Refresh interval of the progress bar, short enough to appear responsive.
 const INTERVAL: Duration = Duration::from_millis(200);
 
 const KNOWN: &str = "{wide_bar} {percent:>3} %  {bytes} of {total_bytes}, {bytes_per_sec}  {eta} left";
 const UNKNOWN: &str = "{spinner} {elapsed}  {bytes}, {bytes_per_sec}";
 
-/// How far objects are.
+/// Progress of an object transfer.
 pub(super) struct Progress {
     bar: ProgressBar,
-    /// Bytes that have arrived.
+    /// Bytes completed.
     done: AtomicU64,
-    /// Those of each request under way. What of it fails nobody holds any more, and it does not count.
+    /// Byte counters of in-flight requests. A failed request drops its counter, so its bytes no
+    /// longer count.
     under_way: Mutex<Vec<Weak<AtomicU64>>>,
 }
 
 impl Progress {
-    /// Of objects whose sizes are told by [`Self::expect`], or of what nobody knows the end.
+    /// Creates a bar whose total comes from [`Self::expect`] if `has_sizes` is set, otherwise a
+    /// spinner.
     pub(super) fn new(has_sizes: bool) -> Self {
         let bar = match (io::stderr().is_terminal(), has_sizes) {
             (false, _) => ProgressBar::hidden(),
@@ -41,24 +43,24 @@ impl Progress {
         }
     }
 
-    /// So much more is to come.
+    /// Adds `bytes` to the expected total.
     pub(super) fn expect(&self, bytes: u64) {
         self.bar.inc_length(bytes);
     }
 
-    /// So much more has arrived, or was there.
+    /// Counts `bytes` as transferred or already present.
     pub(super) fn add(&self, bytes: u64) {
         self.done.fetch_add(bytes, Ordering::Relaxed);
     }
 
-    /// Counts the bytes of a request as they pass.
+    /// Registers and returns the byte counter for a new request.
     pub(super) fn request(&self) -> Arc<AtomicU64> {
         let passed = Arc::default();
         self.under_way.lock().push(Arc::downgrade(&passed));
         passed
     }
 
-    /// Shows it, for ever.
+    /// Redraws the bar periodically. Never returns.
     pub(super) async fn follow(&self) {
         loop {
             tokio::time::sleep(INTERVAL).await;
@@ -72,7 +74,7 @@ impl Progress {
         }
     }
 
-    /// Takes the bar away.
+    /// Clears the progress bar.
     pub(super) fn finish(&self) {
         self.bar.finish_and_clear();
     }

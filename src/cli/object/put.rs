@@ -1,4 +1,5 @@
-//! `atoll object put`: files, folders and pipes become objects. What is large goes in parts, and goes on where it broke off.
+//! `atoll object put`: uploads files, directories and pipes. Large objects use resumable multipart
+//! uploads.
 
 use std::path::{Path, PathBuf};
 use std::pin::pin;
@@ -33,24 +34,24 @@ use crate::model::limits::UPLOAD_PARTS_MAX;
 
 To resume an interrupted upload, run the command again. Files and parts that were already uploaded are skipped.")]
 pub(crate) struct PutArgs {
-    /// The file, or with --recursive the folder; `-` reads stdin
+    /// Source file, or directory with --recursive; `-` reads stdin
     from: PathBuf,
-    /// BUCKET/KEY; behind a slash the file keeps its name
+    /// BUCKET/KEY; if it ends with a slash, the file name is appended
     to: ObjectName,
-    /// All files of a folder and of those in it
+    /// Upload all files in a directory and its subdirectories
     #[arg(long, short)]
     recursive: bool,
-    /// Kept with the object and given back
+    /// Content type to store with the object
     #[arg(long, value_name = "TYPE")]
     content_type: Option<String>,
-    /// Only if there is no such object, in whatever region
+    /// Fail if the object already exists in any region
     #[arg(long, conflicts_with = "recursive")]
     new: bool,
     #[command(flatten)]
     requests: RequestsArg,
 }
 
-/// A file and what it becomes.
+/// A local file and its destination object.
 pub(super) struct LocalFile {
     pub(super) path: PathBuf,
     pub(super) size: u64,
@@ -110,7 +111,7 @@ fn file(path: &Path, mut object: ObjectName) -> Result<LocalFile, CliError> {
 }
 
 impl Transfer<'_> {
-    /// Makes an object of a file, unless it is there already.
+    /// Uploads a file unless an identical object already exists.
     pub(super) async fn put_file(
         &self,
         file: &LocalFile,
@@ -128,7 +129,7 @@ impl Transfer<'_> {
         self.put(source, Some(file.size), &file.object, options).await
     }
 
-    /// Whether the object has the bytes of the file already.
+    /// Returns whether the object already has the same size and checksum as the file.
     async fn is_there(&self, file: &LocalFile) -> Result<bool, CliError> {
         let head = self
             .persist(0, async |_| self.s3.head(&file.object).await)
@@ -140,7 +141,8 @@ impl Transfer<'_> {
         Ok(checksum_of_file(kind, &file.path).await?.text() == told)
     }
 
-    /// Makes an object of all that a source gives. Without a size nobody knows when it ends.
+    /// Uploads all of `source` as one object. `size` is `None` if the length is not known in
+    /// advance.
     async fn put(
         &self,
         mut source: impl AsyncRead + Unpin,
@@ -180,8 +182,9 @@ impl Transfer<'_> {
         Ok(Moved::new(object, whole.bytes()))
     }
 
-    /// Makes the object, with so many bytes in this request. What may be done only once is not tried again: that would meet what the first
-    /// try has made.
+    /// Sends the request that creates the object, with a payload of `bytes` bytes. A create-only
+    /// request is not retried, because the retry could conflict with the object that the first
+    /// attempt created.
     async fn write<T>(
         &self,
         options: &ObjectOptions,
@@ -197,18 +200,20 @@ impl Transfer<'_> {
     }
 }
 
-/// Parts on their way.
+/// A multipart upload in progress.
 struct Upload<'a> {
     transfer: &'a Transfer<'a>,
     object: &'a ObjectName,
     id: String,
-    /// What an earlier try has left.
+    /// Parts uploaded by an earlier attempt.
     there: Vec<Part>,
 }
 
 impl<'a> Upload<'a> {
-    /// Goes on with the upload that has the same first part, if there is one. Somebody else may be sending the same file just now: both
-    /// upload the same parts then. If it is another file that begins alike, its sender is told that a part has changed.
+    /// Resumes an upload with the same first part, or starts a new upload.
+    ///
+    /// A client that concurrently uploads the same file sends identical parts. A client whose file
+    /// only starts the same way gets an error that a part has changed.
     async fn begin(
         transfer: &'a Transfer<'a>,
         object: &'a ObjectName,
@@ -223,7 +228,7 @@ impl<'a> Upload<'a> {
             there,
         };
         let ids = transfer.persist(0, async |_| s3.uploads(object).await).await;
-        // Who may not look begins anew.
+        // Start a new upload if listing fails, for example because it is not permitted.
         for id in ids.unwrap_or_default() {
             let there = transfer.persist(0, async |_| s3.parts(object, &id).await).await?;
             if there.iter().any(|part| has(part, 1, &first)) {
@@ -234,7 +239,7 @@ impl<'a> Upload<'a> {
         Ok(upload(begun.await?, Vec::new()))
     }
 
-    /// Sends a part that is not there yet.
+    /// Uploads a part unless an earlier attempt already did.
     async fn send(&self, part: Result<(u32, Bytes), CliError>) -> Result<(Part, Checksum), CliError> {
         let ((number, bytes), progress) = (part?, &self.transfer.progress);
         let (checksum, size) = (Checksum::new(CRC64NVME, &bytes), bytes.len() as u64);
@@ -262,7 +267,8 @@ fn has(part: &Part, number: u32, checksum: &str) -> bool {
     part.number == number && part.checksum.as_deref() == Some(checksum)
 }
 
-/// How large the parts of an object are: whole MiB, and the same at the next try.
+/// Returns the part size for an object of `size` bytes. It is a whole number of MiB and is the same
+/// on every attempt.
 fn part_bytes(size: u64) -> usize {
     const MIB: u64 = 1024 * 1024;
     let least = size.div_ceil(UPLOAD_PARTS_MAX as u64).next_multiple_of(MIB);
@@ -270,7 +276,7 @@ fn part_bytes(size: u64) -> usize {
     bytes.expect("the part size fits in usize")
 }
 
-/// The first part and those that follow, with their numbers.
+/// Streams `first` and the remaining parts of `source`, with their part numbers.
 fn parts_of(
     source: impl AsyncRead + Unpin,
     first: Bytes,
@@ -287,9 +293,9 @@ fn parts_of(
     })
 }
 
-/// As much as a part has, or less at the end.
+/// Reads one part. The last part may be shorter than `part_bytes`.
 async fn read_part(source: &mut (impl AsyncRead + Unpin), part_bytes: usize) -> Result<Bytes, CliError> {
-    // Whole from the start, or it would be copied as it grows; what is not used of it takes no memory.
+    // Allocate the full size up front to avoid copying on growth. Untouched pages use no memory.
     let mut part = BytesMut::with_capacity(part_bytes);
     let mut source = source.take(part_bytes as u64);
     while part.len() < part_bytes {

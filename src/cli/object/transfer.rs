@@ -1,4 +1,4 @@
-//! Objects on their way to a node or from it: how many requests there are at a time, what is tried again, and what is told of it.
+//! Concurrency limits, retries and reporting for object uploads and downloads.
 
 use std::pin::pin;
 use std::sync::Arc;
@@ -16,12 +16,12 @@ use crate::cli::error::{CliError, Outcome};
 use crate::cli::object::progress::Progress;
 use crate::cli::{backoff, limits, text};
 
-/// What became of an object.
+/// Result of transferring one object.
 #[derive(Debug, Serialize)]
 pub(super) struct Moved {
     object: String,
     bytes: u64,
-    /// It was there, and the same.
+    /// Whether the transfer was skipped, normally because the destination was already identical.
     pub(super) is_unchanged: bool,
 }
 
@@ -42,7 +42,7 @@ impl Moved {
     }
 }
 
-/// What became of all.
+/// Totals over all objects.
 #[derive(Debug, Default)]
 struct Sum {
     objects: u64,
@@ -67,14 +67,15 @@ impl Sum {
     }
 }
 
-/// Objects on their way.
+/// State shared by all object transfers of a command.
 pub(super) struct Transfer<'a> {
     pub(super) s3: &'a S3Client,
     pub(super) progress: Progress,
-    /// Requests at a time.
+    /// Maximum number of concurrent requests.
     pub(super) requests: u16,
     places: Semaphore,
-    /// Something answers there: what fails from then on is tried again, and a wrong address is told at once.
+    /// Whether any request has succeeded. Failures are retried only after that, so a wrong address
+    /// is reported immediately.
     has_answered: AtomicBool,
 }
 
@@ -89,8 +90,9 @@ impl<'a> Transfer<'a> {
         }
     }
 
-    /// Waits until an object may be moved. One of several parts gets all places, since it has requests enough by itself: so there are never
-    /// more parts in memory than there may be requests.
+    /// Waits for a permit to transfer an object. A multipart object takes all permits because it
+    /// issues concurrent requests itself. This keeps the number of buffered parts within the
+    /// request limit.
     pub(super) async fn place(&self, bytes: Option<u64>) -> SemaphorePermit<'_> {
         let is_small = bytes.is_some_and(|bytes| bytes <= limits::OBJECT_PART_BYTES);
         let places = if is_small { 1 } else { self.requests };
@@ -98,7 +100,8 @@ impl<'a> Transfer<'a> {
         place.expect("the semaphore is never closed")
     }
 
-    /// Tries something that moves so many bytes until it is done, or fails for good. It may be done twice.
+    /// Runs a request that transfers `bytes` bytes, retrying transient failures. The request must
+    /// be idempotent.
     pub(super) async fn persist<T>(
         &self,
         bytes: u64,
@@ -127,7 +130,7 @@ impl<'a> Transfer<'a> {
         }
     }
 
-    /// Moves objects as they come, and tells what became of them.
+    /// Runs the transfers to completion while showing progress, then prints a summary.
     pub(super) async fn run(
         &self,
         moves: impl Stream<Item = Result<Moved, CliError>>,

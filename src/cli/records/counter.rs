@@ -1,4 +1,4 @@
-//! `atoll counter`: numbers that any region may add to.
+//! `atoll counter`: counters that every region can update.
 
 use clap::Subcommand;
 use serde::{Deserialize, Serialize};
@@ -21,31 +21,31 @@ Examples:
     Add {
         #[command(flatten)]
         record: RecordArgs,
-        /// What to add
+        /// Amount to add
         #[arg(default_value_t = 1, allow_negative_numbers = true)]
         n: i64,
         #[command(flatten)]
         idempotency: IdempotencyArgs,
     },
-    /// Print the value; 0 if the counter was never touched
+    /// Print the value; 0 if the counter was never updated
     Get {
         #[command(flatten)]
         record: RecordArgs,
     },
-    /// Take back everything that the asked region has seen of the counter
+    /// Reset the counter by canceling all updates that the endpoint's region has seen
     Reset {
         #[command(flatten)]
         record: RecordArgs,
     },
 }
 
-/// A counter, with the digits that the node wrote: there may be more than any type of ours holds.
+/// A counter value, kept as raw JSON because it may exceed the native integer types.
 #[derive(Debug, Serialize, Deserialize)]
 struct CounterValue {
     /// Absent if the access key may write the counter but not read it.
     #[serde(skip_serializing_if = "Option::is_none")]
     value: Option<Box<RawValue>>,
-    /// The same as text, where many readers of JSON would round the number.
+    /// The value as a string, present if many JSON parsers would round the number.
     #[serde(skip_serializing_if = "Option::is_none")]
     value_text: Option<String>,
 }

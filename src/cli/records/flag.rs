@@ -1,4 +1,4 @@
-//! `atoll flag`: switches that any region may turn.
+//! `atoll flag`: Boolean flags that every region can enable or disable.
 
 use clap::Subcommand;
 use serde::{Deserialize, Serialize};
@@ -13,17 +13,17 @@ use crate::cli::text;
 /// Subcommands of `flag`.
 #[derive(Debug, Subcommand)]
 pub(crate) enum FlagCommand {
-    /// Print whether it is enabled or disabled; exit code 1 if it was never written
+    /// Print whether the flag is enabled or disabled; exit code 1 if it was never written
     Get {
         #[command(flatten)]
         record: RecordArgs,
     },
-    /// Enable it: wins over whoever disables it elsewhere at the same time
+    /// Enable the flag; wins over a concurrent disable in another region
     Enable {
         #[command(flatten)]
         record: RecordArgs,
     },
-    /// Disable it, as far as the asked region has seen it enabled
+    /// Disable the flag; cancels only the enables that the endpoint's region has seen
     Disable {
         #[command(flatten)]
         record: RecordArgs,

@@ -30,10 +30,11 @@ The exit code is 1 if the register does not exist or has several concurrent vers
 pub(crate) struct GetArgs {
     #[command(flatten)]
     record: RecordArgs,
-    /// Write the bytes to a file, which is replaced only once all of them are there
+    /// Write the value to a file, replacing the file atomically
     #[arg(long, short, value_name = "FILE")]
     output: Option<PathBuf>,
-    /// Write to a file what was read, for `atoll put --context-file` (only in namespaces that keep concurrent versions)
+    /// Save the causal context to a file for `atoll put --context-file` (only in namespaces that
+    /// keep siblings)
     #[arg(long, value_name = "FILE")]
     context_file: Option<PathBuf>,
 }
@@ -95,7 +96,8 @@ fn value_as_json(value: &RegisterValue) -> serde_json::Value {
     })
 }
 
-/// Writes beside the file and renames, so that a full disk leaves the old contents.
+/// Writes a temporary file and renames it to `path`, so that a full disk leaves the old contents
+/// intact.
 pub(crate) fn write_file(path: &Path, bytes: &[u8]) -> Result<(), CliError> {
     let failed = |source| CliError::Io {
         action: format!("write {}", path.display()),
@@ -114,7 +116,7 @@ pub(crate) fn write_file(path: &Path, bytes: &[u8]) -> Result<(), CliError> {
         .and_then(|mut file| file.write_all(bytes))
         .and_then(|()| std::fs::rename(&partial, path));
     written.map_err(|source| {
-        // The error that matters is the one before; a left-over is only untidy.
+        // Cleanup is best effort. Report the original error.
         let _ = std::fs::remove_file(&partial);
         failed(source)
     })

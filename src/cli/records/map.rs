@@ -29,7 +29,7 @@ pub(crate) enum MapCommand {
     Get {
         #[command(flatten)]
         record: RecordArgs,
-        /// The field
+        /// Field name
         #[arg(value_parser = parse_sub_key, allow_negative_numbers = true)]
         field: SubKey,
     },
@@ -37,7 +37,7 @@ pub(crate) enum MapCommand {
     Remove {
         #[command(flatten)]
         record: RecordArgs,
-        /// The fields
+        /// Field names
         #[arg(required = true, value_parser = parse_sub_key, allow_negative_numbers = true)]
         fields: Vec<SubKey>,
     },
@@ -50,7 +50,7 @@ pub(crate) enum MapCommand {
 pub(crate) struct MapSetArgs {
     #[command(flatten)]
     record: RecordArgs,
-    /// The field: up to 1024 bytes of UTF-8
+    /// Field name, up to 1024 bytes of UTF-8
     #[arg(value_parser = parse_sub_key, allow_negative_numbers = true)]
     field: SubKey,
     /// The value as JSON; `-` reads it from stdin, `@FILE` from a file
@@ -63,10 +63,10 @@ pub(crate) struct MapSetArgs {
 pub(crate) struct FieldsArgs {
     #[command(flatten)]
     record: RecordArgs,
-    /// Only fields after this one
+    /// Start the listing after this field
     #[arg(long, value_name = "FIELD")]
     after: Option<String>,
-    /// At most so many; all if not given
+    /// Maximum number of fields to list [default: all]
     #[arg(long, value_name = "N")]
     limit: Option<u64>,
 }
@@ -74,10 +74,8 @@ pub(crate) struct FieldsArgs {
 /// Fields to write and remove.
 #[derive(Debug, Default, Serialize)]
 struct MapChange<'a> {
-    /// Written.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     set: BTreeMap<&'a str, &'a RawValue>,
-    /// Removed.
     #[serde(skip_serializing_if = "<[_]>::is_empty")]
     remove: &'a [SubKey],
 }
@@ -87,16 +85,16 @@ struct MapChange<'a> {
 struct MapChanged {
     /// Fields written.
     set: Option<u64>,
-    /// Fields that were there before.
+    /// Existing fields that were removed.
     removed: Option<u64>,
 }
 
 /// A page of fields.
 #[derive(Debug, Deserialize)]
 struct FieldsPage {
-    /// The fields with their JSON as the node wrote it.
+    /// Field names and their raw JSON values.
     fields: BTreeMap<String, Box<RawValue>>,
-    /// Where the next page starts.
+    /// Cursor for the next page.
     next: Option<String>,
 }
 
@@ -161,7 +159,7 @@ async fn send(
     Ok(changed.await?)
 }
 
-/// A field with its value as the node wrote it: a number keeps all its digits.
+/// A field with its raw JSON value, which preserves the precision of numbers.
 #[derive(Serialize)]
 struct Field<'a> {
     field: &'a str,
@@ -191,7 +189,7 @@ async fn fields(args: FieldsArgs, context: &mut Context) -> Result<Outcome, CliE
     Ok(Outcome::Success)
 }
 
-/// The JSON as given, so that long numbers keep their digits.
+/// Validates JSON and keeps it verbatim to preserve the precision of numbers.
 fn parse_json(bytes: &[u8]) -> Result<Box<RawValue>, CliError> {
     serde_json::from_slice(bytes).map_err(|error| {
         let shown = text::preview(bytes, 60);
@@ -203,7 +201,7 @@ fn parse_json(bytes: &[u8]) -> Result<Box<RawValue>, CliError> {
     })
 }
 
-/// Whether someone meant a text rather than a structure.
+/// Returns whether `text` is more likely an unquoted string than malformed JSON.
 fn is_plain_word(text: &str) -> bool {
     !text.is_empty()
         && !text.starts_with(['{', '[', '"'])

@@ -1,5 +1,5 @@
-//! The types of records on the command line: the commands that write and read them, and what `atoll keys --type` calls them. A new type
-//! enters in these lists, and has its command in a file beside this one.
+//! Commands that read and write each record type, and the type names for `atoll keys --type`. To
+//! add a type, extend both enums and implement its command in a new submodule.
 
 mod counter;
 mod delete;
@@ -19,7 +19,7 @@ use crate::cli::error::{CliError, Outcome};
 pub(crate) enum RecordCommand {
     /// Write a register
     Put(put::PutArgs),
-    /// Read a register: its bytes to stdout, nothing added
+    /// Read a register and write its raw value to stdout
     Get(get::GetArgs),
     /// Delete a register
     Delete(delete::DeleteArgs),
@@ -58,16 +58,16 @@ pub(crate) enum RecordKind {
     Registers,
     /// Numbers.
     Counters,
-    /// Sets of text.
+    /// Sets of strings.
     Sets,
-    /// Fields of JSON.
+    /// Maps with JSON values.
     Maps,
-    /// Switches.
+    /// Boolean flags.
     Flags,
 }
 
 impl RecordKind {
-    /// As paths have it.
+    /// Returns the plural name used in URL paths.
     pub(crate) fn plural(self) -> String {
         let name = self.to_possible_value().expect("no type is hidden");
         name.get_name().to_owned()

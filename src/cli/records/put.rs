@@ -22,20 +22,22 @@ Examples:
 pub(crate) struct PutArgs {
     #[command(flatten)]
     record: RecordArgs,
-    /// The value; `-` reads stdin, `@FILE` a file (for a text that starts with `@`, use stdin)
+    /// The value; `-` reads stdin and `@FILE` reads a file (use stdin for text that starts with
+    /// `@`)
     #[arg(allow_negative_numbers = true)]
     value: OsString,
-    /// Kept with the value and given back [default: text/plain for a text given as argument, else
+    /// Content type to store with the value [default: text/plain for a text argument, otherwise
     /// application/octet-stream]
     #[arg(long, value_name = "TYPE")]
     content_type: Option<String>,
-    /// Hide the register after that long, in seconds
+    /// Expire the register after this many seconds
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..))]
     ttl_seconds: Option<u64>,
     /// Replace exactly the concurrent versions that `get` showed with this context
     #[arg(long, value_name = "CONTEXT")]
     context: Option<String>,
-    /// The same from the file that `get --context-file` wrote. Afterwards it has what is to be replaced next
+    /// Read the context from a file written by `get --context-file`, and update the file after the
+    /// write
     #[arg(long, value_name = "FILE", conflicts_with = "context")]
     context_file: Option<PathBuf>,
 }

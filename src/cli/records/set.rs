@@ -1,4 +1,4 @@
-//! `atoll set`: sets of text.
+//! `atoll set`: sets of strings.
 
 use clap::{Args, Subcommand};
 use serde::de::IgnoredAny;
@@ -30,11 +30,11 @@ Examples:
     Remove(ChangeArgs),
     /// List the members in byte order, one per line, escaped as keys are by `atoll keys`
     Members(MembersArgs),
-    /// Tell whether the set has a member: prints true or false, exit code 0 or 1
+    /// Check whether the set contains a member; prints true (exit code 0) or false (exit code 1)
     Contains {
         #[command(flatten)]
         record: RecordArgs,
-        /// The member
+        /// Member to check
         #[arg(value_parser = parse_sub_key, allow_negative_numbers = true)]
         member: SubKey,
     },
@@ -45,7 +45,8 @@ Examples:
 pub(crate) struct ChangeArgs {
     #[command(flatten)]
     record: RecordArgs,
-    /// The members, each up to 1024 bytes of UTF-8; a single `-` reads them from stdin, one per line
+    /// The members, each up to 1024 bytes of UTF-8; a single `-` reads them from stdin, one per
+    /// line
     #[arg(required = true, value_parser = parse_sub_key, allow_negative_numbers = true)]
     members: Vec<SubKey>,
 }
@@ -55,13 +56,13 @@ pub(crate) struct ChangeArgs {
 pub(crate) struct MembersArgs {
     #[command(flatten)]
     record: RecordArgs,
-    /// Only members after this one
+    /// Start the listing after this member
     #[arg(long, value_name = "MEMBER")]
     after: Option<String>,
-    /// At most so many; all if not given
+    /// Maximum number of members to list [default: all]
     #[arg(long, value_name = "N")]
     limit: Option<u64>,
-    /// Print members as they are
+    /// Print members without escaping
     #[arg(long, conflicts_with = "json")]
     raw: bool,
 }
@@ -75,10 +76,8 @@ enum Direction {
 /// Members to add and remove.
 #[derive(Debug, Default, Serialize)]
 struct SetChange<'a> {
-    /// Added.
     #[serde(skip_serializing_if = "<[_]>::is_empty")]
     add: &'a [SubKey],
-    /// Removed.
     #[serde(skip_serializing_if = "<[_]>::is_empty")]
     remove: &'a [SubKey],
 }
@@ -86,9 +85,9 @@ struct SetChange<'a> {
 /// Numbers of changed members. They are absent if the access key may not read the set.
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
 struct SetChanged {
-    /// Members that were not there before.
+    /// New members that were added.
     added: Option<u64>,
-    /// Members that were there before.
+    /// Existing members that were removed.
     removed: Option<u64>,
 }
 
@@ -97,7 +96,7 @@ struct SetChanged {
 struct MembersPage {
     /// The members in byte order.
     members: Vec<String>,
-    /// Where the next page starts.
+    /// Cursor for the next page.
     next: Option<String>,
 }
 
@@ -174,7 +173,8 @@ async fn change(args: ChangeArgs, direction: Direction, context: &mut Context) -
             .output
             .line(&format!("{} {verb}", text::plural(done, "member")))?;
     }
-    // Adding and removing members is idempotent, so after an error the whole command may be repeated.
+    // Adding and removing members is idempotent, so after an error the whole command may be
+    // repeated.
     result.map(|()| Outcome::Success)
 }
 
@@ -212,7 +212,7 @@ impl Changer<'_> {
             let Some(bytes) = line.bytes else {
                 return Err(CliError::Input(format!("line {number} of stdin is too long")));
             };
-            // No member is empty: such a line is what editors leave at the end.
+            // Members cannot be empty, and editors often leave a trailing blank line.
             if bytes.is_empty() {
                 continue;
             }

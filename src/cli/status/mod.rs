@@ -16,7 +16,7 @@ use crate::cli::endpoints::SurveyArgs;
 use crate::cli::error::{CliError, Outcome};
 use crate::cli::survey::{self, Answered, Surveyed};
 
-/// How often `--watch` asks.
+/// Refresh interval of `--watch`.
 const WATCH_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Arguments of `status`.
@@ -38,7 +38,7 @@ pub(crate) struct StatusArgs {
     watch: bool,
 }
 
-/// What is known of one node.
+/// Result of querying one node's status.
 type NodeReport = Answered<Said<NodeStatus>>;
 
 /// Runs `status`.
@@ -51,7 +51,8 @@ pub(crate) async fn run(args: StatusArgs, context: &mut Context) -> Result<Outco
     if context.connection.json {
         context.output.json(&as_json(&reports))?;
     } else {
-        // In colour, which is an escape, too. What is in the cells was escaped.
+        // Write the table unescaped to preserve its color codes. The cell contents are already
+        // escaped.
         context.output.raw_line(&render(&reports))?;
     }
     Ok(Outcome::from(reports.iter().any(|report| report.result.is_ok())))
@@ -82,7 +83,7 @@ fn as_json(reports: &[NodeReport]) -> Vec<Value> {
     reports.iter().map(|report| report.to_json("status")).collect()
 }
 
-/// The nodes with their peers, and where regions have several how these see each other.
+/// Renders the peer table, followed by the node table if any region has several nodes.
 fn render(reports: &[NodeReport]) -> String {
     let mut text = table::render(reports);
     if let Some(nodes) = nodes_table::render(reports) {
@@ -92,7 +93,8 @@ fn render(reports: &[NodeReport]) -> String {
     text
 }
 
-/// Draws over the table before, line by line, so that nothing flickers; below it in a pipe.
+/// Overwrites the previous table line by line to avoid flicker. Appends instead if stdout is not a
+/// terminal.
 fn redraw(table: &str, context: &mut Context) -> Result<(), CliError> {
     const HOME: &str = "\x1b[H";
     const CLEAR_TO_END_OF_LINE: &str = "\x1b[K";
@@ -116,7 +118,7 @@ async fn ask(nodes: &[Surveyed]) -> Vec<NodeReport> {
     without_repeats(survey::ask_all(nodes, async |client, region| client.status(region).await).await)
 }
 
-/// One node may be named twice (`localhost` and `127.0.0.1`); it is shown once.
+/// Removes duplicate reports from a node that was named twice, such as `localhost` and `127.0.0.1`.
 fn without_repeats(mut reports: Vec<NodeReport>) -> Vec<NodeReport> {
     let mut seen = BTreeSet::new();
     reports.retain(|report| match &report.result {
@@ -126,7 +128,7 @@ fn without_repeats(mut reports: Vec<NodeReport>) -> Vec<NodeReport> {
     reports
 }
 
-/// What a node has said.
+/// Builds a successful report from a JSON status.
 #[cfg(test)]
 fn report(raw: Value) -> NodeReport {
     let status = serde_json::from_value(raw.clone()).unwrap();

@@ -1,4 +1,5 @@
-//! The second table of `atoll status`: how the nodes of a region see each other. Pure: reports in, text out.
+//! Renders the second table of `atoll status`: each node's view of the nodes in its region.
+//! Performs no I/O.
 
 use comfy_table::{ContentArrangement, Row};
 
@@ -9,8 +10,8 @@ use crate::cli::text;
 
 const HEADER: [&str; 7] = ["region", "node", "sees", "state", "leads", "rtt", "last error"];
 
-/// Draws the table of all regions of several nodes, and below it what nobody leads; nothing where each node has its region to
-/// itself.
+/// Renders the table for multi-node regions, followed by any leaderless partitions. Returns `None`
+/// if every region has a single node.
 pub(super) fn render(reports: &[NodeReport]) -> Option<String> {
     let statuses = reports
         .iter()
@@ -58,7 +59,7 @@ fn cells(node: &RegionNodeStatus) -> [comfy_table::Cell; 5] {
     ]
 }
 
-/// What nobody leads, as one node sees it, one line for each reason.
+/// Formats the leaderless partitions that a node reports, one line per reason.
 fn leaderless(status: &NodeStatus) -> impl Iterator<Item = String> + '_ {
     status.leaderless.iter().map(|group| {
         format!(

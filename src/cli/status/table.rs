@@ -1,4 +1,4 @@
-//! The table of `atoll status`. Pure but for the terminal's width: reports in, text out.
+//! Renders the main table of `atoll status`. Performs no I/O other than reading the terminal width.
 
 use comfy_table::{Cell, Color, ContentArrangement, Row, Table};
 
@@ -19,15 +19,16 @@ const HEADER: [&str; 10] = [
     "last error",
 ];
 
-/// Columns of the node itself; those of a peer follow.
+/// Number of leading columns that describe the node. The rest describe a peer.
 const NODE_COLUMNS: usize = 4;
 
-/// Columns of a terminal that give errors room beside the rest; in a narrower one they stand below the table.
+/// Minimum terminal width for the error column. On narrower terminals, errors are printed below the
+/// table.
 const WIDTH_WITH_ERRORS_MIN: u16 = 130;
 
-/// Draws the table, in colour on a terminal.
+/// Renders the table, in color on a terminal.
 pub(super) fn render(reports: &[NodeReport]) -> String {
-    // No width means that nobody looks at a terminal: lines may be as long as they like.
+    // No width means that the output is not a terminal, so line length is unlimited.
     let width = Table::new().width();
     render_for(reports, width.is_none_or(|width| width >= WIDTH_WITH_ERRORS_MIN))
 }
@@ -37,7 +38,7 @@ fn render_for(reports: &[NodeReport], errors_inside: bool) -> String {
     let mut table = text::table(&HEADER[..columns], 6..9);
     table.set_content_arrangement(ContentArrangement::Dynamic);
     if !errors_inside {
-        // Close together, all but the errors fit the 80 columns of a plain terminal.
+        // With less padding, the remaining columns fit an 80-column terminal.
         for column in table.column_iter_mut() {
             column.set_padding((0, 1));
         }
@@ -57,7 +58,7 @@ fn render_for(reports: &[NodeReport], errors_inside: bool) -> String {
     text
 }
 
-/// What a node lacks of the bytes of objects.
+/// Describes the object chunks that a node is missing, if any.
 fn missing(report: &NodeReport) -> Option<String> {
     let (_, status) = report.result.as_ref().ok()?;
     (status.missing_chunks > 0).then(|| {
@@ -70,13 +71,14 @@ fn missing(report: &NodeReport) -> Option<String> {
     })
 }
 
-/// One row for each peer of a node, or a single one.
+/// Returns one row per peer, or a single row if the node has no peers or is unreachable.
 fn rows(report: &NodeReport) -> Vec<Vec<Cell>> {
     match &report.result {
         Ok((_, status)) if status.peers.is_empty() => vec![node_cells(status)],
         Ok((_, status)) => {
             let with_peer = |(index, peer): (usize, &PeerStatus)| {
-                // The node's own cells stand in its first line only, so that nodes can be told apart at a glance.
+                // Fill the node's cells only in its first row, so that nodes are easy to
+                // distinguish.
                 let mut cells = if index == 0 {
                     node_cells(status)
                 } else {
@@ -106,7 +108,7 @@ fn rows(report: &NodeReport) -> Vec<Vec<Cell>> {
     }
 }
 
-/// The errors of a node's report, one line each.
+/// Formats the errors in a node's report, one per line.
 fn errors(report: &NodeReport) -> Vec<String> {
     match &report.result {
         Ok((_, status)) => {
@@ -139,7 +141,7 @@ fn node_cells(status: &NodeStatus) -> Vec<Cell> {
 }
 
 fn peer_cells(peer: &PeerStatus) -> Vec<Cell> {
-    // The peer's state is worth a word only when it says more than the link does.
+    // Show the peer's state only if the link state does not already imply it.
     let name = match peer.state.as_deref() {
         Some(state) if state != "healthy" && peer.link == "up" => format!("{} ({state})", peer.region),
         _ => peer.region.clone(),
@@ -155,7 +157,8 @@ fn peer_cells(peer: &PeerStatus) -> Vec<Cell> {
     ]
 }
 
-/// How far behind; with what is missing and how long that takes, where something is.
+/// Formats the replication lag, with the number of missing changes and the catch-up time if
+/// available.
 fn lag(peer: &PeerStatus) -> String {
     let lag = peer.lag_ms.map_or_else(|| "-".to_owned(), text::milliseconds);
     match (peer.behind_changes, peer.catch_up_ms) {
@@ -169,12 +172,12 @@ fn lag(peer: &PeerStatus) -> String {
     }
 }
 
-/// Text from a node, as it may be shown.
+/// Creates a cell from untrusted text, escaping control characters.
 pub(super) fn plain(content: &str) -> Cell {
     Cell::new(text::escape(content))
 }
 
-/// A state in its colour.
+/// Creates a cell colored by state.
 pub(super) fn coloured(state: &str) -> Cell {
     let colour = match state {
         "healthy" | "up" => Color::Green,

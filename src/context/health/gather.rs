@@ -1,4 +1,4 @@
-//! Looks at a node: its store, partitions, failures, logs and peers.
+//! Collects health inputs from a node's store, partitions, failures, logs and peers.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -10,7 +10,8 @@ use crate::context::peer_region::PeerRegion;
 use crate::model::health::{CommitDelay, HealthInputs};
 use crate::model::tick::Tick;
 
-/// What the region's state is judged by, and how far the clock is from the middle of all.
+/// Returns the inputs for the health state machine, and the clock's offset from the cluster median
+/// in milliseconds.
 pub(super) fn gather(context: &NodeContext, now: Tick, commit: CommitDelay) -> (HealthInputs, i64) {
     let silence_ms = context.silence_ms();
     let quarantine_ms = u64::try_from(QUARANTINE.as_millis()).unwrap_or(u64::MAX);
@@ -51,7 +52,7 @@ pub(super) fn gather(context: &NodeContext, now: Tick, commit: CommitDelay) -> (
     (inputs, clock_error_ms)
 }
 
-/// Why this node does not serve everything.
+/// Returns the local failures that keep this node from serving all requests.
 fn troubles(context: &NodeContext) -> Vec<String> {
     let mut reasons = BTreeSet::new();
     if let Err(error) = context.store.check_writable(0) {
@@ -76,7 +77,7 @@ fn troubles(context: &NodeContext) -> Vec<String> {
     reasons.into_iter().collect()
 }
 
-/// The nodes without which this one can agree on nothing with the rest.
+/// Describes the unreachable nodes if they leave any partition without a quorum.
 fn lost_majority(silence: &Silence) -> Option<String> {
     let count = silence.without_majority.len();
     (count > 0).then(|| {
@@ -88,7 +89,7 @@ fn lost_majority(silence: &Silence) -> Option<String> {
     })
 }
 
-/// What nobody leads though it could be led.
+/// Describes the partitions that have a quorum but no leader.
 fn leaderless(region: &RegionOverview) -> Option<String> {
     let is_electing = |found: &&Leaderless| {
         let can_agree = |partition| !region.silence.without_majority.contains(partition);
@@ -119,7 +120,8 @@ fn forked(context: &NodeContext) -> Option<String> {
     ))
 }
 
-/// With whom this region differs though both have the same changes.
+/// Describes the peer region whose data differs most from this region's despite having the same
+/// changes.
 fn diverged(context: &NodeContext) -> Option<String> {
     let peers = context.peers.iter();
     let differing = peers.map(|peer| (peer.region(), peer.differing_partitions()));
@@ -132,7 +134,7 @@ fn diverged(context: &NodeContext) -> Option<String> {
     })
 }
 
-/// Rows that have changed on the disk, and that no region has made right.
+/// Describes unrepaired rows that are corrupt or differ from the leader's.
 fn damaged(context: &NodeContext) -> Option<String> {
     let damaged = context.scrub().damaged.len();
     if damaged > 0 {
@@ -150,7 +152,8 @@ fn damaged(context: &NodeContext) -> Option<String> {
     })
 }
 
-/// What this region lacks and cannot get: it differs from the others until that changes.
+/// Describes changes that this region is missing and cannot fetch. The region cannot converge
+/// without them.
 fn missing(context: &NodeContext) -> Option<String> {
     let mut missing = Vec::new();
     for partition in context.partitions.ids() {

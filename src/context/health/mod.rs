@@ -1,7 +1,9 @@
-//! The health of the region as its node sees it: looks at everything a few times a second, steps the machine of
-//! `model/health`, shows the state to probes, `status`, metrics and admission, and says each change in the log.
+//! Region health as seen by this node. Samples the node several times per second, steps the state
+//! machine in `model/health`, logs each transition, and exposes the state to probes, `status`,
+//! metrics and admission control.
 //!
-//! Decides nothing itself. Whoever asks for the state causes a look, so that no answer is older than the question.
+//! The state machine makes all decisions. Requesting a report triggers a new check, so a report is
+//! never older than the request.
 
 mod gather;
 mod monitor;

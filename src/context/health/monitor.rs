@@ -1,4 +1,5 @@
-//! The state of the region behind locks that are held for a look only, never over an await.
+//! Shared health state of the region. Locks are held for at most one check and never across an
+//! await.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::atomic::{AtomicU8, Ordering};
@@ -17,25 +18,26 @@ use crate::model::tick::Tick;
 use crate::ports::clock::Clock as _;
 use crate::ports::store::Committer;
 
-/// Between two looks at most a second passes. Over this the process did not run (it was stopped, or its machine was), and
-/// neither peers nor disk are to blame for what did not happen meanwhile.
+/// Gap between checks that indicates that the process or machine was paused. Checks normally run at
+/// least once per second. Paused time is not counted against peers or the disk.
 const FROZEN_MS: u64 = 2_000;
-/// How long the word of another node counts: several times as long as until it is asked again.
+/// Lifetime of another node's health report. Several times the polling interval.
 const OTHERS_MS_MAX: u64 = 5_000;
-/// Changes of the state that are remembered: a day of a region with an intermittent fault, and little memory.
+/// Number of state transitions retained. Covers a day of intermittent faults with little memory.
 const TRANSITIONS_KEPT_MAX: usize = 256;
 
-/// The state of the region and what it is judged by.
+/// Tracks the region's health state and its inputs.
 #[derive(Debug)]
 pub struct HealthMonitor {
     watched: Mutex<Watched>,
     commits: Mutex<CommitDelays>,
-    /// A copy of the state for admission, which is asked for every request: its place in [`RegionState::ALL`].
+    /// Lock-free copy of the state, as an index into [`RegionState::ALL`]. Admission control reads
+    /// it for every request.
     state: AtomicU8,
     retry_after_seconds: u64,
     staleness_percent: u64,
     shed: Counter,
-    /// What the other nodes of the region have said of themselves, and when.
+    /// Latest health report from each other node in the region, with the time it was received.
     others: Mutex<BTreeMap<NodeId, (Tick, NodeHealth)>>,
 }
 
@@ -46,26 +48,26 @@ struct Watched {
     transitions: VecDeque<Transition>,
 }
 
-/// What a look has found.
+/// Result of a health check.
 #[derive(Debug, Clone)]
 pub struct HealthReport {
     pub state: RegionState,
-    /// For how long it has been so.
+    /// Time spent in the current state.
     pub state_for_ms: u64,
-    /// Why it is not healthy.
+    /// Reasons why the state is not healthy.
     pub reasons: Vec<String>,
-    /// How often it has changed since the node started.
+    /// Number of state transitions since the node started.
     pub changes: u64,
-    /// What group commits take.
+    /// Group commit latency.
     pub commit: CommitDelay,
-    /// How far this node's clock is ahead of the middle of all.
+    /// Offset of this node's clock from the cluster median. Positive if the clock is ahead.
     pub clock_error_ms: i64,
-    /// How far the view of each peer is behind.
+    /// Replication lag behind each peer region, in milliseconds.
     pub lags: Vec<(RegionId, u64)>,
 }
 
 impl HealthMonitor {
-    /// The monitor of a node that starts now.
+    /// Creates the monitor for a node that starts at `now`.
     pub fn new(thresholds: HealthThresholds, now: Tick) -> Self {
         let calm_ms = thresholds.calm_ms;
         let staleness_percent = thresholds.staleness_percent;
@@ -78,7 +80,7 @@ impl HealthMonitor {
                 transitions: VecDeque::new(),
             }),
             commits: Mutex::default(),
-            // Before that it cannot be over.
+            // The state cannot improve before the stabilization period has passed.
             retry_after_seconds: calm_ms.div_ceil(1000),
             staleness_percent,
             shed: Counter::default(),
@@ -86,12 +88,12 @@ impl HealthMonitor {
         }
     }
 
-    /// A partition has handed an entry to the committer.
+    /// Records that a partition submitted an entry to the committer.
     pub fn commit_begun(&self, partition: PartitionId, now: Tick) {
         self.commits.lock().begun(partition, now);
     }
 
-    /// The entry is durable, or has failed.
+    /// Records that a partition's entry became durable or failed.
     pub fn commit_ended(&self, partition: PartitionId, now: Tick) {
         self.commits.lock().ended(partition, now);
     }
@@ -101,18 +103,18 @@ impl HealthMonitor {
         self.commits.lock().on_unreadable(now);
     }
 
-    /// What commits take, and for how long the disk has been at what the committer writes now.
+    /// Returns the commit latency and the time spent so far on the committer's current batch.
     pub fn commit_delay(&self, committer: &dyn Committer, now: Tick) -> CommitDelay {
         let batch = committer.batch_under_way();
         self.commits.lock().read(now, batch)
     }
 
-    /// The state, as of the last look.
+    /// Returns the state as of the last check.
     pub fn state(&self) -> RegionState {
         RegionState::ALL[usize::from(self.state.load(Ordering::Acquire))]
     }
 
-    /// Whether requests of low priority are refused. Whoever asks has one, which is counted.
+    /// Returns `Some` if a low-priority request must be shed, and counts the request as shed.
     pub fn shed_low_priority(&self) -> Option<Shedding> {
         let state = self.state();
         if !state.sheds_low_priority() {
@@ -125,13 +127,13 @@ impl HealthMonitor {
         })
     }
 
-    /// Requests that were refused so.
+    /// Returns the number of low-priority requests that were shed.
     pub fn requests_shed(&self) -> u64 {
         self.shed.get()
     }
 
-    /// How old what a stale read shows may be, where the region chooses that and not the client: longer while it is
-    /// degraded, so that reads are still answered here.
+    /// Returns the staleness bound for reads that do not specify one. The bound is relaxed while
+    /// the region is degraded, so that reads can still be served locally.
     pub fn staleness_allowance_ms(&self, usual_ms: u64) -> u64 {
         match self.state() {
             RegionState::Degraded => usual_ms.saturating_mul(self.staleness_percent) / 100,
@@ -139,27 +141,28 @@ impl HealthMonitor {
         }
     }
 
-    /// Whether a peer was silent for improbably long at the last look, or was never heard; by its place among the peers.
+    /// Returns whether the peer at the given index was suspected by the failure detector at the
+    /// last check, or has never responded.
     pub fn is_silent(&self, place: usize) -> bool {
         self.watched.lock().machine.is_silent(place)
     }
 
-    /// How long nothing bad must be seen before the state gets better.
+    /// Returns the time that must pass without problems before the state improves.
     pub fn calm_ms(&self) -> u64 {
         self.watched.lock().machine.thresholds().calm_ms
     }
 
-    /// How often the state has changed.
+    /// Returns the number of state transitions.
     pub fn changes(&self) -> u64 {
         self.watched.lock().machine.changes()
     }
 
-    /// The last changes of the state, oldest first.
+    /// Returns the most recent state transitions, oldest first.
     pub fn transitions(&self) -> Vec<Transition> {
         self.watched.lock().transitions.iter().cloned().collect()
     }
 
-    /// What this node has found at the last look, for the others.
+    /// Returns this node's health as of the last check, for reporting to other nodes.
     pub fn found(&self) -> NodeHealth {
         let watched = self.watched.lock();
         NodeHealth {
@@ -168,20 +171,20 @@ impl HealthMonitor {
         }
     }
 
-    /// Another node has said how it is.
+    /// Records a health report from another node.
     pub fn heard(&self, node: NodeId, health: NodeHealth, now: Tick) {
         let mut others = self.others.lock();
         others.insert(node, (now, health));
     }
 
-    /// Whether another node has said of late that it does not serve.
+    /// Returns whether another node recently reported itself as unhealthy.
     pub fn is_unhealthy(&self, node: &NodeId, now: Tick) -> bool {
         let others = self.others.lock();
         let said = others.get(node).filter(|(heard, _)| is_recent(*heard, now));
         said.is_some_and(|(_, health)| health.state == RegionState::Unhealthy)
     }
 
-    /// The state of the region by what this node has found and the others have said of late.
+    /// Combines this node's report with recent reports from other nodes into the region's health.
     pub fn of_region(&self, own: &HealthReport, now: Tick) -> NodeHealth {
         let others = self.others.lock();
         let recent = others.iter().filter(|(_, (heard, _))| is_recent(*heard, now));
@@ -195,13 +198,13 @@ impl HealthMonitor {
         together(own, &recent)
     }
 
-    /// Looks at the node and judges what it finds.
+    /// Samples the node, steps the state machine and returns the result.
     pub fn look(&self, context: &NodeContext) -> HealthReport {
         let now = context.clock.tick();
         let mut watched = self.watched.lock();
         let pause_ms = now.millis_since(watched.looked_at);
         watched.looked_at = now;
-        // `>`: the longest that can be by itself.
+        // `>`: a gap of exactly the threshold is still normal.
         if pause_ms > FROZEN_MS {
             self.commits.lock().forgive(pause_ms, now);
             for peer in &context.peers {
@@ -237,7 +240,7 @@ impl HealthMonitor {
     }
 }
 
-/// Whether what another node has said still counts. `<=`: as old as that it does.
+/// Returns whether a node's report is still valid. The age limit is inclusive.
 fn is_recent(heard: Tick, now: Tick) -> bool {
     now.millis_since(heard) <= OTHERS_MS_MAX
 }
@@ -247,7 +250,7 @@ fn place_of(state: RegionState) -> u8 {
     u8::try_from(place.unwrap_or_default()).unwrap_or_default()
 }
 
-/// Each change is an event in the log; those for the worse are warnings.
+/// Logs a state transition, as a warning if the new state is degraded or unhealthy.
 fn tell(context: &NodeContext, transition: &Transition) {
     let region = context.identity.region;
     let (from, to) = (transition.from.name(), transition.to.name());

@@ -1,6 +1,7 @@
-//! The keys of clients.
+//! Access keys.
 //!
-//! A key is refused as soon as one of its concurrent versions refuses it: a revocation wins over whatever else was changed at the same time.
+//! Concurrent versions of a key merge to the most restrictive result, so a revocation wins over any
+//! concurrent change.
 
 use std::fmt;
 
@@ -11,21 +12,21 @@ use crate::model::hlc::WallTime;
 use crate::model::policy::Policy;
 use crate::model::rate_limit::RateLimit;
 
-/// Names a key of a client: 80 random bits, so that none is ever given twice. It is no secret.
+/// The public identifier of an access key: 80 random bits, enough to avoid collisions.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct AccessKeyId(u128);
 
 impl AccessKeyId {
-    /// The name that a random number makes.
+    /// Creates an ID from the top 80 bits of a random number.
     #[must_use]
     pub fn new(random: u128) -> Self {
         Self(random >> 48)
     }
 
-    /// Reads what is shown of it.
+    /// Parses an ID from exactly 20 lowercase hex digits.
     #[must_use]
     pub fn parse(text: &str) -> Option<Self> {
-        // The parser alone would take a sign, capitals and other lengths.
+        // `from_str_radix` alone would accept a sign, uppercase digits and other lengths.
         let is_digit = |byte: u8| matches!(byte, b'0'..=b'9' | b'a'..=b'f');
         let is_id = text.len() == 20 && text.bytes().all(is_digit);
         let number = u128::from_str_radix(text, 16).ok()?;
@@ -39,52 +40,52 @@ impl fmt::Display for AccessKeyId {
     }
 }
 
-/// A key of a client, as the store keeps it.
+/// An access key in its stored form.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AccessKey {
-    /// What people call it.
+    /// Human-readable label.
     pub name: String,
-    /// What its holder may do.
+    /// The key's permissions.
     pub grant: Grant,
-    /// How often its holder may ask each region; none is as often as he likes.
+    /// Request rate limit in each region. `None` means unlimited.
     pub limit: Option<RateLimit>,
-    /// An admin of the cluster has set that: those of the key's tenant do not change it.
+    /// Whether a cluster admin set the limit, in which case tenant admins cannot change it.
     pub is_limit_kept: bool,
-    /// For good.
+    /// Whether the key is revoked. Revocation is permanent.
     pub is_revoked: bool,
-    /// Counts its changes. What it was before has less, and so cannot take its place again.
+    /// Incremented on every change, so that an older version cannot replace a newer one.
     pub revision: u64,
-    /// Whoever knows one of these is its holder. The newest comes first.
+    /// Secrets that authenticate the key's holder, newest first.
     pub secrets: Vec<KeySecret>,
 }
 
-/// A secret of a key.
+/// One secret of an access key.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct KeySecret {
-    /// From then on it is none any more.
+    /// Time at which the secret expires, if any.
     pub until: Option<WallTime>,
-    /// It.
     pub sealed: SealedSecret,
 }
 
-/// A secret that only who has the cluster's `auth.key` can read.
+/// A secret encrypted with the cluster's `auth.key`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SealedSecret {
     /// The version of `auth.key`.
     pub version: u32,
-    /// Drawn for this secret alone.
+    /// Random nonce, unique to this secret.
     pub nonce: [u8; 12],
-    /// The secret, encrypted, and what proves that nobody has changed it.
+    /// Ciphertext and authentication tag.
     pub bytes: Vec<u8>,
 }
 
-/// Somebody wants to change a limit that is not theirs.
+/// A tenant admin tried to change a rate limit set by a cluster admin.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("a cluster admin set this key's rate limit, so only a cluster admin can change it")]
 pub struct LimitKept;
 
 impl AccessKey {
-    /// What all of its concurrent versions allow; none where there are none.
+    /// Merges concurrent versions into a key that allows an action only if every version does.
+    /// Returns `None` if there are no versions.
     pub fn agreed(versions: impl IntoIterator<Item = Self>) -> Option<Self> {
         versions.into_iter().reduce(|one, other| one.and(&other))
     }
@@ -108,14 +109,17 @@ impl AccessKey {
         self
     }
 
-    /// Whether it may take the place of what it is known to be: nothing takes back a revocation, nor a later change.
+    /// Returns whether this version may replace `known`. Neither a revocation nor a later revision
+    /// can be rolled back.
     #[must_use]
     pub fn may_follow(&self, known: &Self) -> bool {
-        // `>=`: as one region knows it, it is written once more where somebody has changed it who must not.
+        // Equality is allowed, because a tampered record is restored by rewriting the same
+        // revision.
         (self.is_revoked, self.revision) >= (known.is_revoked, known.revision)
     }
 
-    /// Gives it another secret. The last one stays good for a while, all others end.
+    /// Adds a new secret. The previous secret expires no later than `until`, and older secrets are
+    /// removed.
     pub fn rotate(&mut self, sealed: SealedSecret, until: WallTime) {
         self.revision += 1;
         self.secrets.truncate(1);
@@ -125,10 +129,10 @@ impl AccessKey {
         self.secrets.insert(0, KeySecret { until: None, sealed });
     }
 
-    /// Lets an admin change how often its holder may ask.
+    /// Sets the key's rate limit on behalf of `admin`.
     ///
     /// # Errors
-    /// [`LimitKept`].
+    /// Returns [`LimitKept`] if a tenant admin tries to change a limit set by a cluster admin.
     pub fn set_limit(&mut self, limit: Option<RateLimit>, admin: &Grant) -> Result<(), LimitKept> {
         let is_of_cluster = admin.tenant.is_none();
         if self.is_limit_kept && !is_of_cluster {
@@ -140,13 +144,14 @@ impl AccessKey {
         Ok(())
     }
 
-    /// Changes what its holder may do of what its role allows; none is all of it.
+    /// Replaces the policy that restricts the key's role. `None` removes the restriction.
     pub fn set_policy(&mut self, policy: Option<Policy>) {
         self.revision += 1;
         self.grant.policies = policy.into_iter().collect();
     }
 
-    /// Ends it. What it was allowed means nothing any more, and each node has all keys in memory for ever.
+    /// Revokes the key. Its secrets and policies are dropped, because every node keeps all keys in
+    /// memory permanently.
     pub fn revoke(&mut self) {
         self.revision += 1;
         self.is_revoked = true;
@@ -287,12 +292,12 @@ mod tests {
             (&first, &rotated),
             (&rotated, &rotated_twice),
             (&first, &revoked),
-            // Though it was changed more often.
+            // Revocation wins despite its lower revision.
             (&rotated_twice, &revoked),
         ] {
             assert!(later.may_follow(earlier) && !earlier.may_follow(later));
             assert!(later.may_follow(later));
-            // Both at once, in two regions.
+            // The same two versions, written concurrently in two regions.
             let agreed = AccessKey::agreed([earlier.clone(), later.clone()]).unwrap();
             assert!(agreed.may_follow(earlier) && agreed.may_follow(later));
         }

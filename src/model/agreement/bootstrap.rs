@@ -1,29 +1,44 @@
-//! The bootstrap of a region of several nodes: how they come to have one bootstrap record, and only one (decision 0018).
+//! Bootstrap protocol by which the nodes of a multi-node region agree on exactly one bootstrap
+//! record (decision 0018).
 //!
-//! A node has nothing, then a *record*, then a *complete* record. The first node of the region by name is its initiator. It
-//! makes the record when every other node has told it that it has none, and stores it before it tells of it. Whoever finds
-//! itself in a record stores it, too. A record is complete when every node of the region has it on its disk; a node starts
-//! its groups only then, so before that nothing was ever written, and a bootstrap that cannot be finished has lost nothing.
+//! A node moves from no record to a *record* to a *complete* record. The node whose ID sorts first
+//! is the initiator. It creates the record once every other node has reported having none, and
+//! persists it before announcing it. Every node named in the record persists it too. The record is
+//! complete once all nodes have persisted it. Nodes start their Raft groups only then, so a
+//! bootstrap that cannot finish loses no data.
 //!
-//! **Two records are never on the disks of nodes that go on with them.** Let R1 and R2 be records, each made by an incarnation of the
-//! initiator (a name and the incarnation of a data folder), and told to others. Initiators have one name: whoever answers says
-//! which nodes its configuration has, and an answer that names others than the asker's counts for nothing. One incarnation makes
-//! one record, since it stores it before anybody hears of it. So the initiator's disk was lost between, and R1 comes from an
-//! earlier incarnation. R2 was made when each other node had answered "no record" to the later incarnation, and each has stored that
-//! promise before it answered; a node takes a record of no other incarnation of the initiator from then on. So whoever is in R2 and
-//! has kept its disk had no R1 before its promise, and takes none after. Whoever has lost its disk after its promise is
-//! another member, in neither record, and is refused. Should two records meet all the same, every node that sees both
-//! refuses.
+//! # Uniqueness
 //!
-//! The price: when the initiator's disk is lost in the moment in which some have stored R1 and others have not, the latter
-//! may have promised themselves to the initiator's next incarnation, which is refused by the former. Then nobody goes on, and the error
-//! says to empty all data folders; nothing was written to them, as R1 was not complete.
+//! Nodes never proceed with two different records. Suppose that records R1 and R2 were each created
+//! and announced by an incarnation of the initiator (a node ID plus the incarnation of its data
+//! directory).
 //!
-//! **Nodes that come later** find a record that is complete and does not name them, or that of a region that was one node's own.
-//! They wait until the region has them as members (see [`super::membership`]), and take over the incarnation of the region
-//! then, but no record: what their groups begin with they hear from the leaders.
+//! Both initiators have the same node ID, because each response lists the responder's configured
+//! nodes, and a response with a different list does not count. One incarnation creates only one
+//! record, because it persists the record first. The initiator must therefore have lost its disk in
+//! between, with R1 coming from the earlier incarnation.
 //!
-//! Pure: the shell asks the others, stores what it is told to, durably, and answers only then.
+//! R2 was created after every other node responded "no record" to the later incarnation. Each node
+//! persisted that promise before responding, and from then on accepts no record from another
+//! incarnation of the initiator. So a member of R2 that kept its disk did not have R1 before its
+//! promise and cannot accept it afterward. A node that lost its disk after its promise is a
+//! different member, appears in neither record, and is rejected. If two records exist regardless,
+//! any node that sees both stops.
+//!
+//! The cost is liveness in one case. If the initiator loses its disk when only some nodes have
+//! persisted R1, the rest may promise themselves to its next incarnation, which the holders of R1
+//! reject. No node can then proceed, and the error instructs the operator to empty all data
+//! directories. That is safe because R1 was never complete, so no data was written.
+//!
+//! # Nodes that join later
+//!
+//! A later node finds either a complete record that does not name it, or a region that started as a
+//! single node. It waits until it is added as a member (see [`super::membership`]) and then adopts
+//! the region's incarnation, but no record. It receives the initial state of its groups from their
+//! leaders.
+//!
+//! This module performs no I/O. The caller queries the other nodes, and durably stores the
+//! requested state before responding.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -39,78 +54,82 @@ use crate::model::ids::{Incarnation, NodeId};
 use crate::model::limits;
 use crate::model::tick::Tick;
 
-/// How a region of several nodes began: the same on all of them, for ever.
+/// The initial membership of a multi-node region. Immutable and identical on all its members.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BootstrapRecord {
     /// The earliest incarnation under which the region may write.
     pub replica: Incarnation,
-    /// The nodes, each in the incarnation of its data folder: the first voters of every group. At least two.
+    /// The initial voters of every Raft group, each with the incarnation of its data directory.
+    /// There are at least two.
     pub members: BTreeSet<MemberId>,
 }
 
 impl BootstrapRecord {
-    /// Who has made it: the first node by name.
+    /// Returns the member that created the record, whose node ID sorts first.
     #[must_use]
     pub fn initiator(&self) -> Option<MemberId> {
         self.members.first().copied()
     }
 
-    /// Whether it names at least two nodes, and none twice.
+    /// Returns whether the record has at least two members and no duplicate node IDs.
     #[must_use]
     pub fn is_valid(&self) -> bool {
         self.members.len() > 1 && self.nodes().len() == self.members.len()
     }
 
-    /// The names of its members.
+    /// Returns the members' node IDs.
     #[must_use]
     pub fn nodes(&self) -> BTreeSet<NodeId> {
         self.members.iter().map(|member| member.node).collect()
     }
 
-    /// The member with a name.
+    /// Returns the member with the given node ID.
     fn member(&self, node: NodeId) -> Option<MemberId> {
         self.members.iter().copied().find(|member| member.node == node)
     }
 }
 
 impl fmt::Display for BootstrapRecord {
-    /// Replica and members: `1790000002 (n1@1790000000, n2@1790000001)`.
+    /// Formats the region's incarnation and members: `1790000002 (n1@1790000000, n2@1790000001)`.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{} ({})", self.replica.0, listed(&self.members))
     }
 }
 
-/// Which member of its region a node is.
+/// The local node's membership in its region.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct OwnMembership {
-    /// This node.
+    /// This node's member ID.
     pub own: MemberId,
     /// The earliest incarnation under which the region may write.
     pub replica: Incarnation,
-    /// With whom the region was bootstrapped: the first voters of every group. Nobody, where this node came later.
+    /// The initial voters of every Raft group. Empty if this node joined after the bootstrap.
     pub initial_members: BTreeSet<MemberId>,
 }
 
-/// What a node has on its disk. The order of the variants is persisted and on the wire: append only.
+/// A node's persisted bootstrap state. The variant order is part of the storage and wire formats,
+/// so only append variants.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum BootstrapState {
-    /// No record. With an incarnation of the initiator, records of no other incarnation are taken.
+    /// No record yet. Holds the initiator incarnation that this node has made a promise to, if any.
+    /// Records from other incarnations are then rejected.
     NoRecord(Option<MemberId>),
-    /// A record, which some may not have yet.
+    /// A record that some nodes may not have stored yet.
     Recorded(BootstrapRecord),
     /// A record that all nodes of the region have stored.
     Complete(BootstrapRecord),
-    /// No record, since the region was in use when this node came, or was this node's own before others came.
+    /// A member without a record. The node either joined a running region or was originally its
+    /// only node.
     Member {
         /// The incarnation of the region.
         replica: Incarnation,
-        /// The node, in the incarnation of its data folder.
+        /// This node, with the incarnation of its data directory.
         own: MemberId,
     },
 }
 
 impl BootstrapState {
-    /// The record, if there is one.
+    /// Returns the bootstrap record, if any.
     #[must_use]
     pub fn record(&self) -> Option<&BootstrapRecord> {
         match self {
@@ -119,7 +138,7 @@ impl BootstrapState {
         }
     }
 
-    /// The incarnation of a region that is in use.
+    /// Returns the region's incarnation, or `None` until the bootstrap is complete.
     #[must_use]
     pub fn region_in_use(&self) -> Option<Incarnation> {
         match self {
@@ -129,47 +148,48 @@ impl BootstrapState {
         }
     }
 
-    /// Whether its record, if it has one, is one.
+    /// Returns whether the record, if any, is valid.
     #[must_use]
     pub fn is_valid(&self) -> bool {
         self.record().is_none_or(BootstrapRecord::is_valid)
     }
 }
 
-/// What a node answers to whoever asks about the bootstrap.
+/// A node's response to a bootstrap query.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BootstrapAnswer {
-    /// Who answers.
+    /// The responding node.
     pub member: MemberId,
-    /// The nodes of the region by its configuration.
+    /// The region's nodes according to the responder's configuration.
     pub nodes: BTreeSet<NodeId>,
-    /// What it has on its disk.
+    /// The responder's persisted state.
     pub state: BootstrapState,
-    /// The members of the region, as far as it takes part in the groups.
+    /// The region's current members, if the responder participates in the Raft groups.
     pub members: BTreeSet<MemberId>,
 }
 
-/// What a node does next.
+/// The next action for a bootstrapping node.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Step {
-    /// Ask again in a while. For whom it waits, and why.
+    /// Query the other nodes again later. Holds the nodes that block progress, with the reasons.
     Wait(BTreeMap<NodeId, Waiting>),
-    /// Store this durably, then tell it by [`Bootstrap::stored`]; nothing else is asked, answered or decided before.
+    /// Persist this state and call [`Bootstrap::stored`] before any further query, response or
+    /// step.
     Store(BootstrapState),
     /// This node is a member of the region.
     Done(OwnMembership),
 }
 
-/// What a question asks for.
+/// The action to take on an incoming bootstrap query.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Reply {
-    /// This answer.
+    /// Send this response.
     Answer(BootstrapAnswer),
-    /// Store this durably and tell it by [`Bootstrap::stored`]; then the question is to be put again.
+    /// Persist this state, call [`Bootstrap::stored`], and handle the query again.
     StoreFirst(BootstrapState),
 }
 
-/// The bootstrap as one node sees it.
+/// The bootstrap state machine of one node.
 #[derive(Debug, Clone)]
 pub struct Bootstrap {
     own: MemberId,
@@ -179,13 +199,16 @@ pub struct Bootstrap {
 }
 
 impl Bootstrap {
-    /// A node that starts: who it is, the nodes of its region by its configuration, and what is on its disk.
+    /// Creates the state machine from the node's identity, the region's configured nodes and the
+    /// persisted state.
     ///
     /// # Errors
-    /// [`BootstrapError`], when what is on the disk is not of this node or not of these nodes.
+    /// Returns [`BootstrapError`] if the persisted state does not match this member or the
+    /// configured nodes.
     ///
     /// # Panics
-    /// When this node is not one of the nodes, or the only one of a region that is not in use.
+    /// Panics if this node is not in `nodes`, or is the only node of a region that is not yet in
+    /// use.
     pub fn new(
         own: MemberId,
         nodes: BTreeSet<NodeId>,
@@ -210,13 +233,13 @@ impl Bootstrap {
         Ok(bootstrap)
     }
 
-    /// What this node has stored.
+    /// Returns the persisted state.
     #[must_use]
     pub fn state(&self) -> &BootstrapState {
         &self.state
     }
 
-    /// The other nodes, which are to be asked.
+    /// Returns the other nodes, which the caller must query.
     pub fn others(&self) -> impl Iterator<Item = NodeId> + '_ {
         self.nodes.iter().copied().filter(|node| *node != self.own.node)
     }
@@ -228,14 +251,17 @@ impl Bootstrap {
             .expect("a bootstrapping region has at least two nodes")
     }
 
-    /// Another node asks. The answer counts for that incarnation of it alone.
+    /// Handles a query from another node. The response is valid only for that incarnation of the
+    /// node.
     ///
-    /// To the initiator "no record" is a promise: it must be on the disk before it is given.
+    /// A "no record" response to the initiator is a promise, and must be persisted before it is
+    /// sent.
     #[must_use]
     pub fn asked(&mut self, by: MemberId) -> Reply {
         if let BootstrapState::NoRecord(promised) = &self.state
             && by.node == self.initiator()
-            // `<`: an earlier incarnation of the initiator is over, whatever it asks. What it hears then names another incarnation.
+            // Never make a promise to an older incarnation of the initiator. Its response names the
+            // newer incarnation instead.
             && promised.is_none_or(|promised| promised < by)
         {
             return Reply::StoreFirst(BootstrapState::NoRecord(Some(by)));
@@ -248,8 +274,8 @@ impl Bootstrap {
         })
     }
 
-    /// Another node has answered; `asked_at` is when it was asked, since that is certainly not later than the answer.
-    /// What nodes outside of the region say is not heard.
+    /// Records another node's response, ignoring nodes outside the region. `asked_at` is the time
+    /// of the query, a lower bound for when the response was produced.
     pub fn answered(&mut self, asked_at: Tick, answer: BootstrapAnswer) {
         let node = answer.member.node;
         if node != self.own.node && self.nodes.contains(&node) {
@@ -257,19 +283,21 @@ impl Bootstrap {
         }
     }
 
-    /// What was to be stored is on the disk.
+    /// Reports that `state` has been persisted.
     pub fn stored(&mut self, state: BootstrapState) {
-        // A promise to another incarnation of the initiator: what was heard before may be from the time of the earlier one.
+        // After a promise to a new incarnation of the initiator, discard responses that may date
+        // from the previous one.
         if matches!(state, BootstrapState::NoRecord(_)) {
             self.heard.clear();
         }
         self.state = state;
     }
 
-    /// What to do now. `wall_now` makes the incarnation of a region that is bootstrapped.
+    /// Returns the next action. `wall_now` determines the incarnation of a newly bootstrapped
+    /// region.
     ///
     /// # Errors
-    /// [`BootstrapError`]: this node must not go on.
+    /// Returns [`BootstrapError`] if this node must not continue.
     pub fn step(&self, now: Tick, wall_now: WallTime) -> Result<Step, BootstrapError> {
         match &self.state {
             BootstrapState::NoRecord(promised) => self.step_without_record(*promised, now, wall_now),
@@ -303,7 +331,8 @@ impl Bootstrap {
             };
             let initiator = record.initiator();
             let overtaken = promised.filter(|promised| initiator != Some(*promised));
-            // Of an initiator whose disk was lost. What it has told itself nobody else may ever have heard.
+            // Ignore a record reported by an initiator that has since lost its disk. It may never
+            // have reached any other node.
             if overtaken.is_some() && initiator.is_some_and(|initiator| initiator.node == *node) {
                 continue;
             }
@@ -339,7 +368,8 @@ impl Bootstrap {
         Ok(Step::Wait(waiting))
     }
 
-    /// Where others use the region already, and were not bootstrapped with this node.
+    /// Returns the next action if the region is already in use and was bootstrapped without this
+    /// node.
     fn step_to_a_region_in_use(&self, now: Tick) -> Option<Step> {
         let in_use = |answer: &BootstrapAnswer| {
             let record = answer.state.record();
@@ -363,7 +393,7 @@ impl Bootstrap {
             }));
         }
         let waiting = using.into_iter().map(|(node, (asked_at, ..))| {
-            // `>`: an answer of exactly that age still counts.
+            // The age limit is inclusive.
             let is_old = now.millis_since(asked_at) > limits::BOOTSTRAP_ANSWER_MS_MAX;
             let why = if is_old {
                 Waiting::NoAnswer
@@ -375,13 +405,14 @@ impl Bootstrap {
         Some(Step::Wait(waiting.collect()))
     }
 
-    /// Why the initiator cannot count on a node; of other nodes, why they wait for it.
+    /// Returns the reason why `node` blocks the bootstrap from this node's point of view, if it
+    /// does.
     fn keeps_from_bootstrap(&self, node: NodeId, now: Tick) -> Option<Waiting> {
         let Some((asked_at, answer)) = self.heard.get(&node) else {
             return Some(Waiting::NoAnswer);
         };
-        // `>`: an answer of exactly that age still counts. All nodes are up when a region is bootstrapped, as its operator wants
-        // it; safety does not rest on that.
+        // The age limit is inclusive. It ensures that all nodes are up during the bootstrap, as
+        // operators expect. Safety does not depend on it.
         if now.millis_since(*asked_at) > limits::BOOTSTRAP_ANSWER_MS_MAX {
             return Some(Waiting::NoAnswer);
         }
@@ -401,14 +432,14 @@ impl Bootstrap {
         }
     }
 
-    /// The record of this initiator.
+    /// Creates the bootstrap record, with this node as the initiator.
     fn make_record(&self, wall_now: WallTime) -> BootstrapRecord {
         let others = self.heard.values().map(|(_, answer)| answer.member);
         let members: BTreeSet<MemberId> = others.chain([self.own]).collect();
         let latest = members.iter().map(|member| member.incarnation).max();
         let record = BootstrapRecord {
-            // After the beginning of every data folder in it, so that no clock that was set back repeats an incarnation of
-            // the region that these nodes have known.
+            // Greater than every member's incarnation, so that a clock that was set back cannot
+            // repeat a region incarnation that these nodes have seen.
             replica: Incarnation::begin(wall_now, latest),
             members,
         };
@@ -429,7 +460,7 @@ impl Bootstrap {
             };
             let expected = record.member(node);
             if Some(answer.member) < expected {
-                // Of a disk that was lost before the region was bootstrapped.
+                // A stale response from a disk that was lost before the bootstrap.
                 waiting.insert(node, Waiting::NoAnswer);
                 continue;
             }
@@ -470,7 +501,8 @@ impl Bootstrap {
         }
     }
 
-    /// Whether a record is of these nodes and has this one as it is.
+    /// Checks that a record matches the configured nodes and contains this node's current
+    /// incarnation.
     fn check(&self, record: &BootstrapRecord) -> Result<(), BootstrapError> {
         let bootstrapped = record.nodes();
         if bootstrapped != self.nodes {

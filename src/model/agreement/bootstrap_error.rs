@@ -1,4 +1,4 @@
-//! Why a node is not bootstrapped with its region, or not yet: for people.
+//! Operator-facing reasons why a node's bootstrap has failed or is still waiting.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -7,21 +7,19 @@ use crate::model::agreement::bootstrap::BootstrapRecord;
 use crate::model::agreement::member::MemberId;
 use crate::model::ids::NodeId;
 
-/// Why a node does not go on. Each says what to do.
+/// A fatal bootstrap error. Each message includes recovery steps.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum BootstrapError {
-    /// The record has other nodes than the configuration.
+    /// The nodes in the bootstrap record differ from the configured nodes.
     #[error(
         "this region is being bootstrapped with the nodes {}, but regions.toml lists {}: revert \
          regions.toml until the bootstrap is complete", listed(.bootstrapped), listed(.configured)
     )]
     OtherNodes {
-        /// The nodes of the record.
         bootstrapped: BTreeSet<NodeId>,
-        /// Those of the configuration.
         configured: BTreeSet<NodeId>,
     },
-    /// The data folder says that it is of another incarnation, in which acknowledged writes may have been lost.
+    /// The data directory's incarnation has changed, so acknowledged writes may have been lost.
     #[error(
         "the data directory of {own} joined its region as {was}: its identity has changed since, \
          so it may be missing entries that it acknowledged. The other nodes continue without it; \
@@ -29,24 +27,26 @@ pub enum BootstrapError {
          and run `atoll node add {}`", own.node, own.node
     )]
     OtherIncarnation {
-        /// This node.
+        /// This node's current member ID.
         own: MemberId,
-        /// What it was.
+        /// The member ID under which this node joined.
         was: MemberId,
     },
-    /// The record names another incarnation of this node's data folder, before the region was in use.
+    /// The record of an unfinished bootstrap names a different incarnation of this node's data
+    /// directory.
     #[error(
         "the bootstrap of this region with {} cannot be finished because the disk of {own} was \
          replaced; nothing was written to the region yet: stop all of its nodes, empty their data \
          directories and restart them", listed(.members)
     )]
     CannotFinish {
-        /// This node.
+        /// This node's current member ID.
         own: MemberId,
-        /// Those of the record.
+        /// The members in the record.
         members: BTreeSet<MemberId>,
     },
-    /// The record is of another incarnation of the initiator than the one for which this node waits.
+    /// The record comes from a different incarnation of the initiator than the one this node made
+    /// its promise to.
     #[error(
         "node {source_node} has a bootstrap record with the members {}, but this node only \
          accepts a record from {promised}, whose disk was replaced during the bootstrap; nothing \
@@ -54,14 +54,14 @@ pub enum BootstrapError {
          restart them", listed(.members)
     )]
     Overtaken {
-        /// Who has the record.
+        /// The node that holds the record.
         source_node: NodeId,
-        /// The members in it.
+        /// The members in the record.
         members: BTreeSet<MemberId>,
-        /// The incarnation of the initiator that was promised.
+        /// The initiator incarnation to which this node made its promise.
         promised: MemberId,
     },
-    /// Two records.
+    /// The region has two different bootstrap records.
     #[error(
         "this region has two bootstrap records: {first} and {second}, the second on node \
          {source_node}. This should never happen, and continuing could assign the same ID to \
@@ -69,31 +69,29 @@ pub enum BootstrapError {
          another region or use a copied data directory"
     )]
     Conflict {
-        /// One.
         first: BootstrapRecord,
-        /// The other.
         second: BootstrapRecord,
-        /// Who has it.
+        /// The node that holds the second record.
         source_node: NodeId,
     },
 }
 
-/// Why another node is waited for.
+/// The reason why the bootstrap is waiting for a peer.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Waiting {
-    /// It has not answered lately.
+    /// The peer has not responded recently.
     NoAnswer,
-    /// Its configuration has other nodes.
+    /// The peer is configured with a different set of nodes.
     OtherNodes(BTreeSet<NodeId>),
-    /// It is the initiator, and has not bootstrapped yet.
+    /// The peer is the initiator and has not created the record yet.
     ToBootstrap,
-    /// It does not have the record yet.
+    /// The peer has not stored the record yet.
     ToStore,
-    /// It waits for another incarnation of this initiator, which began later.
+    /// The peer made its promise to a higher incarnation of this initiator.
     OtherInitiator(MemberId),
-    /// It has another disk than when the region was bootstrapped.
+    /// The peer's disk was replaced after the record was created.
     OtherMember(MemberId),
-    /// It is in the region, which does not have this node yet.
+    /// The peer belongs to a running region to which this node has not been added.
     ToAdd(NodeId),
 }
 
@@ -128,7 +126,7 @@ impl fmt::Display for Waiting {
     }
 }
 
-/// For messages.
+/// Joins items with commas for display.
 pub(super) fn listed<T: fmt::Display>(all: &BTreeSet<T>) -> String {
     let all: Vec<String> = all.iter().map(T::to_string).collect();
     all.join(", ")

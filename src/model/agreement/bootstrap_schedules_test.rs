@@ -1,11 +1,11 @@
-//! Random schedules of the bootstrap, with crashes, lost answers and lost disks.
+//! Tests the bootstrap protocol under random schedules with crashes, lost responses and disk loss.
 
 use proptest::prelude::*;
 
 use super::tests::{member, start, step};
 use super::*;
 
-/// How a node fails while it stores something.
+/// When a node crashes, relative to persisting its state.
 #[derive(Debug, Clone, Copy)]
 enum Failing {
     No,
@@ -13,16 +13,16 @@ enum Failing {
     After,
 }
 
-/// What happens in a random schedule.
+/// An event in a random schedule.
 #[derive(Debug, Clone, Copy)]
 enum Event {
-    /// A question reaches a node; its answer is on its way.
+    /// A node receives a query and sends its response.
     Ask { by: usize, of: usize, failing: Failing },
-    /// An answer arrives, or is lost.
+    /// A response is delivered or dropped.
     Arrive { which: usize, is_lost: bool },
-    /// A node looks what to do.
+    /// A node advances its bootstrap state machine.
     Step { node: usize, failing: Failing },
-    /// A process is killed and started again.
+    /// A process is killed and restarted.
     Crash { node: usize },
     /// A disk is lost.
     Wipe { node: usize },
@@ -42,13 +42,13 @@ struct OnItsWay {
     answer: BootstrapAnswer,
 }
 
-/// Three nodes on a network that delays and loses.
+/// Three nodes on a network that delays and drops messages.
 struct World {
     machines: Vec<Machine>,
     on_its_way: Vec<OnItsWay>,
     now: Tick,
     latest_incarnation: u32,
-    /// Records that some node has taken for complete.
+    /// Bootstrap records that at least one node has considered complete.
     done: BTreeSet<(Incarnation, BTreeSet<MemberId>)>,
 }
 
@@ -78,7 +78,7 @@ impl World {
         machine.running = start(index + 1, machine.incarnation, machine.disk.clone());
     }
 
-    /// Stores, unless the machine fails before; whether it runs on.
+    /// Persists `state` unless the node crashes first. Returns `false` if the node crashed at all.
     fn store(&mut self, index: usize, state: BootstrapState, failing: Failing) -> bool {
         if !matches!(failing, Failing::Before) {
             self.machines[index].disk = state.clone();
@@ -176,7 +176,7 @@ impl World {
         );
     }
 
-    /// All are up and everything arrives.
+    /// Restarts all nodes and runs the protocol without faults.
     fn settle(&mut self) {
         for index in 0..3 {
             self.restart(index);
@@ -263,7 +263,7 @@ proptest! {
 
 #[test]
 fn random_schedules_reach_a_bootstrapped_region_and_lost_disks_at_every_stage() {
-    // That the properties above are not about nothing.
+    // Guards against the properties above holding vacuously.
     let mut world = World::new();
     world.settle();
     assert_eq!(world.bootstrapped(), 3);
@@ -277,7 +277,7 @@ fn random_schedules_reach_a_bootstrapped_region_and_lost_disks_at_every_stage() 
 
 #[test]
 fn a_record_on_its_way_from_an_initiator_that_lost_its_disk_does_not_become_a_second_one() {
-    // Random schedules seldom come so far.
+    // Random schedules rarely reach this interleaving.
     for is_heard_before_the_promise in [true, false] {
         let mut world = World::new();
         let ask = |by, of| Event::Ask {

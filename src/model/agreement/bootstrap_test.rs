@@ -1,4 +1,4 @@
-//! Cases of the bootstrap.
+//! Unit tests for the bootstrap state machine.
 
 use super::*;
 
@@ -76,7 +76,7 @@ fn the_first_by_name_bootstraps_when_all_others_have_promised_lately() {
     assert_eq!(waiting(&initiator), [(node(3), Waiting::NoAnswer)].into());
     initiator.answered(NOW, says(3, 6, promised()));
     let expected = BootstrapRecord {
-        // The time is 7 s.
+        // The incarnation is derived from the wall time of 7 s.
         replica: Incarnation(7),
         members: [member(1, 5), member(2, 5), member(3, 6)].into(),
     };
@@ -130,7 +130,7 @@ fn who_has_the_record_learns_from_one_that_it_is_complete() {
 #[test]
 fn a_node_with_another_disk_than_in_the_record_is_refused_with_what_to_do() {
     let recorded = BootstrapState::Recorded(record([5; 3]));
-    // It hears of it, or finds it on its disk: a new incarnation was begun.
+    // The new incarnation either receives the record from a peer or finds it on disk.
     let mut emptied = start(3, 6, BootstrapState::NoRecord(None)).unwrap();
     emptied.answered(NOW, says(2, 5, recorded.clone()));
     for error in [step(&emptied).unwrap_err(), start(3, 6, recorded).unwrap_err()] {
@@ -202,7 +202,7 @@ fn a_record_of_other_nodes_than_the_configuration_is_refused() {
     let mut second = fresh(2);
     second.answered(NOW, says(3, 5, recorded));
     assert_eq!(step(&second), Err(error));
-    // Once it is bootstrapped its nodes may come and go.
+    // The node set may change once the bootstrap is complete.
     start(2, 5, BootstrapState::Complete(other)).unwrap();
 }
 
@@ -230,7 +230,7 @@ fn who_has_promised_itself_to_a_later_incarnation_of_the_initiator_takes_no_reco
     assert_eq!(second.asked(member(1, 8)), Reply::StoreFirst(promise.clone()));
     second.stored(promise.clone());
     assert_eq!(waiting(&second).len(), 2, "earlier responses are discarded");
-    // On its way since before.
+    // A delayed response from the earlier incarnation.
     second.answered(NOW, says(1, 5, BootstrapState::Recorded(record([5; 3]))));
     assert_eq!(waiting(&second).len(), 2);
     assert_eq!(second.asked(member(1, 5)), Reply::Answer(says(2, 5, promise)));

@@ -1,48 +1,54 @@
-//! When this node stands for election in a group without a leader: in the order of [`super::placement`], which spreads
-//! leaders, each voter a step after the one before it. So two stand at once only when the first is slow, and nothing
-//! needs to be random.
+//! Decides when this node starts an election in a leaderless Raft group.
+//!
+//! Voters campaign at staggered times in the order of [`super::placement`], which balances leaders
+//! across nodes. Two candidates overlap only if the first is slow, so randomized timeouts are
+//! unnecessary.
 
 use crate::model::agreement::member::MemberId;
 use crate::model::tick::Tick;
 
-/// How much later the next in the order stands: three heartbeats. One node may learn an interval later than another that the
-/// leader is gone, and look an interval later; an election with the first heartbeat of the new leader takes less than
-/// the third.
+/// Delay between consecutive candidates: three heartbeat intervals.
+///
+/// Nodes can differ by one interval in detecting the leader's failure, and by another in polling.
+/// The election and the new leader's first heartbeat fit in the third.
 pub const CANDIDATE_STEP_MS: u64 = 300;
 
-/// One node's standing for election in one group.
+/// A node's election timer for one Raft group.
 #[derive(Debug, Default)]
 pub struct Candidacy {
-    /// Since when the group has no leader.
+    /// Time at which the group was first seen without a leader.
     leaderless_at: Option<Tick>,
-    /// When this node last stood, or voted for another.
+    /// Time at which this node last campaigned or voted for another candidate.
     voted_at: Option<Tick>,
-    /// Others have entries that this node lacks, so that it cannot win while they are there.
+    /// Whether other voters have entries that this node is missing, so that it cannot win while
+    /// they are up.
     lacks_entries: bool,
 }
 
-/// How many rounds a candidate waits that lacks entries: as long as it stands again and again, each time in a later term, those that
-/// could win are refused by it for being late.
+/// Number of rounds that a candidate with a stale log waits. If it kept campaigning in ever higher
+/// terms, it would reject viable candidates for having an old term.
 const ROUNDS_BEHIND: usize = 3;
 
 impl Candidacy {
-    /// Somebody leads the group: the next time begins anew.
+    /// Resets the timer because the group has a leader.
     pub fn led(&mut self) {
         *self = Self::default();
     }
 
-    /// This node has voted for another, whose turn it is now.
+    /// Records a vote for another candidate, which postpones this node's own campaign.
     pub fn voted(&mut self, now: Tick) {
         self.voted_at = Some(now);
     }
 
-    /// It was refused by a voter that has more entries.
+    /// Records that a voter rejected this candidate because its log is behind.
     pub fn lacks_entries(&mut self) {
         self.lacks_entries = true;
     }
 
-    /// Whether to stand now, in a group without a leader. `order` is that of its voters; those for which `is_gone` is true
-    /// are not waited for. When it is true and comes to nothing, it is true again after all others had their turn.
+    /// Returns whether this node should start an election now.
+    ///
+    /// `order` lists the voters by priority, and voters for which `is_gone` is true are skipped. If
+    /// the election fails, this node is due again after all other voters have had their turn.
     pub fn is_due(
         &mut self,
         now: Tick,
@@ -51,7 +57,7 @@ impl Candidacy {
         is_gone: impl Fn(MemberId) -> bool,
     ) -> bool {
         let Some(place) = order.iter().position(|voter| *voter == own) else {
-            // Learners do not stand.
+            // Learners do not campaign.
             return false;
         };
         let since = *self.leaderless_at.get_or_insert(now);
@@ -59,14 +65,13 @@ impl Candidacy {
         let before = order[..place].iter().filter(|voter| !is_gone(**voter)).count();
         let due_at = match self.voted_at {
             None => since.plus_millis(steps(before)),
-            // Each at its own distance: those that have voted at the same moment would stand at the same moment again, for
-            // ever.
+            // Each voter keeps its own offset. Otherwise nodes that voted at the same time would
+            // collide in every round.
             Some(at) => {
                 let rounds = if self.lacks_entries { ROUNDS_BEHIND } else { 1 };
                 at.plus_millis(steps(rounds * order.len() + before))
             }
         };
-        // `>=`: its turn begins then.
         let is_due = now >= due_at;
         if is_due {
             self.voted_at = Some(now);

@@ -1,4 +1,4 @@
-//! Whose turn it is.
+//! Tests the staggered schedule on which voters start elections.
 
 use super::*;
 use crate::model::ids::Incarnation;
@@ -14,7 +14,8 @@ fn members() -> [MemberId; 3] {
     })
 }
 
-/// When a voter stands, if it is asked each 50 ms and never wins.
+/// Returns the times, in milliseconds, at which a voter campaigns if it polls every 50 ms and never
+/// wins.
 fn turns(place: usize, is_gone: impl Fn(MemberId) -> bool) -> Vec<u64> {
     let mut candidacy = Candidacy::default();
     let looks = (0..2200).step_by(50);

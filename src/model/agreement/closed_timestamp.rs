@@ -1,20 +1,28 @@
-//! Closed timestamps: clock promises to other regions that hold through changes of leaders. No later commit of a partition has a
-//! stamp up to the promised one, whatever the clocks of later leaders say.
+//! Closed timestamps that remain valid across leader changes. Once a leader closes a timestamp and
+//! announces it to other regions, every later commit of the partition has a greater timestamp,
+//! regardless of the clocks of later leaders.
 //!
-//! It is Paxos on one number. A leader promises a stamp when a majority of the group has stored it ([`ClosedTimestampFloor`],
-//! [`ClosedTimestamp`]). Voters tell their floors with their votes, and a new leader gives only stamps above the greatest that it
-//! was told. Since two majorities have a voter in common, that is above every promise, provided that
+//! The protocol is Paxos on a single number. A leader closes a timestamp once a majority of the
+//! group has persisted it ([`ClosedTimestampFloor`], [`ClosedTimestamp`]). Voters report their
+//! floors with their votes, and a new leader only issues timestamps above the highest reported
+//! floor. Any two majorities intersect, so these timestamps exceed every closed timestamp, provided
+//! that:
 //!
-//! - a voter acknowledges no stamp for a leader after it has voted for a later one: acknowledgements travel with those of
-//!   heartbeats, which except such groups ([`super::votes`]), and count only in groups that the heartbeat has named
-//!   ([`lease_holds`](super::votes::lease_holds));
-//! - the floor that goes with a vote is read after the vote was asked for, from when on it counts as given;
-//! - a leader that leads on after a restart, without votes, knows what it knew: the floors that it was told are stored
-//!   before its committed vote is, and it is always one of those that have stored what it promises;
-//! - no membership comes into force on its own before a majority of it has stored what was promised.
+//! - A voter does not acknowledge a timestamp for a leader after voting for a later leader.
+//!   Timestamp acknowledgments are part of heartbeat acknowledgments, which exclude such groups
+//!   ([`super::votes`]) and only count for the groups listed in the heartbeat
+//!   ([`lease_holds`](super::votes::lease_holds)).
+//! - The floor sent with a vote is read after the vote request, from which point the vote is
+//!   treated as granted.
+//! - A leader that resumes after a restart without an election retains its floor. The reported
+//!   floors are persisted before its committed vote, and the leader always persists a timestamp
+//!   locally before closing it.
+//! - A new voter set does not leave joint consensus until a majority of it has persisted the closed
+//!   timestamp.
 //!
-//! A node has one floor for all its groups, so that an idle region stores one small row for each step. Floors do not bind
-//! a leader while it leads: its own clock makes its stamps grow.
+//! All groups on a node share one floor, so an idle region writes one small row each time the floor
+//! advances. Floors do not constrain a sitting leader, whose clock already keeps its timestamps
+//! increasing.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -23,26 +31,28 @@ use crate::model::agreement::member::MemberId;
 use crate::model::agreement::voters::Voters;
 use crate::model::hlc::Hlc;
 
-/// How far ahead of what was asked a floor is stored. Longer steps are stored less often; after a change of leaders stamps
-/// may be as far ahead of time, and win ties by it.
+/// Distance by which the persisted floor runs ahead of the requested timestamp. A larger value
+/// means fewer disk writes, but after a leader change timestamps can be this far ahead of wall time
+/// and win conflicts as a result.
 pub const FLOOR_AHEAD_MS: u64 = 300;
-/// How far behind the floor a leader may be when the next step is stored. With heartbeats each 100 ms that is at every
-/// second one, when there is still one to go: promises do not wait for the disk.
+/// Headroom below which the floor is advanced again. With 100 ms heartbeats the floor is written on
+/// every second heartbeat, one heartbeat before it is needed, so closing a timestamp does not wait
+/// for the disk.
 const FLOOR_RESERVE_MS: u64 = 150;
 
-/// The stamps that this node will not give in any leadership that begins later.
+/// Exclusive lower bound on the timestamps that this node issues in any future leadership.
 #[derive(Debug)]
 pub struct ClosedTimestampFloor {
-    /// What is durable.
+    /// The durable floor.
     stored: Hlc,
-    /// What is on its way to the disk.
+    /// The floor currently being written to disk.
     storing: Option<Hlc>,
-    /// The greatest of all that is or was on its way.
+    /// The highest floor ever submitted for writing.
     floor: Hlc,
 }
 
 impl ClosedTimestampFloor {
-    /// The floor as it was stored, [`Hlc::ZERO`] where none was.
+    /// Restores the persisted floor. Pass [`Hlc::ZERO`] if no floor was persisted.
     #[must_use]
     pub fn new(stored: Hlc) -> Self {
         Self {
@@ -52,20 +62,24 @@ impl ClosedTimestampFloor {
         }
     }
 
-    /// A leader, maybe this node itself, wants to promise that stamp. Returns what must be stored now, if anything;
-    /// [`Self::record`] says what came of it. What is stored never gets smaller.
+    /// Handles a request from a leader, possibly this node, to close the timestamp `wanted`.
+    ///
+    /// Returns the floor to persist, if any. The caller must report the outcome with
+    /// [`Self::record`]. The persisted floor never decreases.
     #[must_use]
     pub fn ask(&mut self, wanted: Hlc) -> Option<Hlc> {
         let ahead = |millis| Hlc::from_wall(wanted.wall().plus(Duration::from_millis(millis)));
-        // `<=`: with just the reserve left there is time until the next heartbeat.
+        // `<=`: exactly the reserve is still enough to last until the next heartbeat.
         if self.storing.is_some() || ahead(FLOOR_RESERVE_MS) <= self.stored {
             return None;
         }
         self.store(ahead(FLOOR_AHEAD_MS))
     }
 
-    /// This node has won an election; these floors came with the votes. Returns what must be stored before, or together
-    /// with, the committed vote, since with that the node leads on after a restart without asking anybody.
+    /// Adopts the floors that voters reported in an election that this node won.
+    ///
+    /// Returns the floor to persist before, or together with, the committed vote, because that vote
+    /// lets the node resume leading after a restart without an election.
     #[must_use]
     pub fn adopt(&mut self, told: impl IntoIterator<Item = Hlc>) -> Option<Hlc> {
         self.store(told.into_iter().max().unwrap_or(Hlc::ZERO))
@@ -80,8 +94,8 @@ impl ClosedTimestampFloor {
         self.storing
     }
 
-    /// What came of the last that was to be stored: with `Some` so much is durable; with `None` it failed, or nobody
-    /// knows. The floor stays in any case.
+    /// Records the outcome of the last write: the durable floor, or `None` if the write failed or
+    /// its outcome is unknown. The in-memory floor is retained in either case.
     pub fn record(&mut self, stored: Option<Hlc>) {
         self.stored = self.stored.max(stored.unwrap_or(Hlc::ZERO));
         if stored.is_none() || self.storing <= Some(self.stored) {
@@ -89,34 +103,37 @@ impl ClosedTimestampFloor {
         }
     }
 
-    /// What an acknowledgement says: everything up to this stamp is stored.
+    /// Returns the durable floor, which is the value sent in acknowledgments.
     #[must_use]
     pub fn acknowledged(&self) -> Hlc {
         self.stored
     }
 
-    /// What goes with a vote, and what this node's own stamps exceed when it leads: also what is not yet durable, since it
-    /// may be acknowledged after the vote.
+    /// Returns the floor that is sent with votes and that this node's timestamps exceed when it
+    /// becomes leader. Includes writes that are not yet durable, because they may be acknowledged
+    /// after the vote.
     #[must_use]
     pub fn floor(&self) -> Hlc {
         self.floor
     }
 }
 
-/// What a leader has promised and may promise in one group and one leadership.
+/// Tracks the closed timestamp of one group during one leadership.
 #[derive(Debug)]
 pub struct ClosedTimestamp {
     own: MemberId,
-    /// This node's floor when the leadership began: earlier leaders may have promised so much.
+    /// This node's floor at the start of the leadership. Earlier leaders may have closed timestamps
+    /// up to this value.
     floor: Hlc,
-    /// What was promised in this leadership.
+    /// The highest timestamp closed during this leadership.
     promised: Hlc,
     acknowledged: BTreeMap<MemberId, Hlc>,
 }
 
 impl ClosedTimestamp {
-    /// A leadership begins, by votes whose floors were [adopted](ClosedTimestampFloor::adopt) or after a restart. `floor` is this
-    /// node's [`ClosedTimestampFloor::floor`].
+    /// Starts a leadership, either after a restart or after an election whose floors were
+    /// [adopted](ClosedTimestampFloor::adopt). `floor` is this node's
+    /// [`ClosedTimestampFloor::floor`].
     #[must_use]
     pub fn new(own: MemberId, floor: Hlc) -> Self {
         Self {
@@ -127,33 +144,35 @@ impl ClosedTimestamp {
         }
     }
 
-    /// Every stamp of this leadership must be greater than this one.
+    /// Returns the exclusive lower bound on all timestamps of this leadership.
     #[must_use]
     pub fn floor(&self) -> Hlc {
         self.floor
     }
 
-    /// A voter, or this node itself, has stored everything up to that stamp, by an acknowledgement of this leadership.
+    /// Records that a voter, or this node, has persisted a floor of `stamp`. The acknowledgment
+    /// must belong to this leadership.
     pub fn acknowledged(&mut self, from: MemberId, stamp: Hlc) {
         let known = self.acknowledged.entry(from).or_default();
         *known = (*known).max(stamp);
     }
 
-    /// The greatest stamp, up to the wanted one, that may be promised to other regions; never smaller than before. The wanted one
-    /// is what this leader itself will not go below again: that is the caller's to know.
+    /// Advances the closed timestamp as far toward `wanted` as acknowledgments allow, and returns
+    /// it. The result never decreases. The caller must ensure that this leader's own timestamps
+    /// never fall below `wanted` again.
     pub fn promise(&mut self, wanted: Hlc, voters: &Voters) -> Hlc {
         self.promised = self.promised.max(wanted.min(self.reached(voters)));
         self.promised
     }
 
-    /// Whether these voters may decide alone from now on: a majority has stored all that this leader and those before it
-    /// may have promised. To be asked before a change of membership is finished.
+    /// Returns whether a majority of `voters` has persisted every timestamp that this or an earlier
+    /// leader may have closed. Must be checked before completing a membership change.
     #[must_use]
     pub fn is_kept_by(&self, voters: &Voters) -> bool {
         self.reached(voters) >= self.to_keep()
     }
 
-    /// The greatest stamp that this leader and those before it may have promised.
+    /// Returns the highest timestamp that this or an earlier leader may have closed.
     #[must_use]
     pub fn to_keep(&self) -> Hlc {
         self.promised.max(self.floor)

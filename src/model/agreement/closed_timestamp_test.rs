@@ -1,10 +1,11 @@
-//! Steps of a floor, and what a leader may promise by them. That promises hold is for `safety_test`.
+//! Tests how timestamp floors advance and which timestamps a leader may close. `safety_test` checks
+//! that closed timestamps are never violated.
 
 use super::*;
 use crate::model::hlc::WallTime;
 use crate::model::ids::Incarnation;
 
-/// A time in milliseconds after a moment that is like the present.
+/// Returns the wall time `ms` milliseconds after a realistic base time.
 fn wall(ms: u64) -> WallTime {
     WallTime::from_millis(1_800_000_000_000 + ms)
 }
@@ -28,7 +29,7 @@ fn floor() -> ClosedTimestampFloor {
     ClosedTimestampFloor::new(stamp(0))
 }
 
-/// Within two microseconds: stamps are fractions of a second in binary.
+/// Asserts equality within 2 µs, because HLC timestamps use binary fractions of a second.
 #[track_caller]
 fn assert_is(given: Option<Hlc>, expected_ms: u64) {
     let micros = given.unwrap().wall().as_micros();
@@ -132,8 +133,8 @@ fn an_acknowledgement_that_comes_late_takes_nothing_back() {
     assert_eq!(promise.promise(stamp(99), &voters(&[1])), stamp(90));
 }
 
-/// Of a, b and c, a and b have stored what a promised. When a and b go, d and e have not: a leader that they elect could
-/// give the stamp.
+/// Only nodes 1 and 2 have persisted the closed timestamp. If nodes 4 and 5 formed a majority
+/// without it, they could elect a leader that assigns a timestamp that is already closed.
 #[test]
 fn a_membership_decides_alone_only_when_it_has_stored_what_was_promised() {
     let mut promise = ClosedTimestamp::new(member(1), Hlc::ZERO);
@@ -155,7 +156,7 @@ fn a_new_leader_answers_for_the_promises_of_those_before_it() {
     for number in [1, 2] {
         promise.acknowledged(member(number), stamp(20));
     }
-    // The floor of one node alone is nothing that a majority has stored.
+    // A single node's floor is not necessarily persisted on a majority.
     assert_eq!(promise.promise(stamp(90), &voters(&[1, 2, 3])), stamp(20));
     assert!(!promise.is_kept_by(&voters(&[1, 2, 3])));
 }

@@ -1,10 +1,11 @@
-//! What the nodes of the simulated region do, as a node will: each step asks the models and does what they say.
+//! Node behavior in the simulated region. Each step drives the same state machines as a real node.
 
 use super::*;
 use crate::model::agreement::votes::lease_holds;
 
 impl World {
-    /// What a node does each 100 ms: a heartbeat, a commit if it leads, and standing for election.
+    /// Runs every 100 ms: sends a heartbeat, then proposes a commit if the node is the leader or
+    /// considers campaigning otherwise.
     pub(super) fn look(&mut self, number: usize) {
         self.schedule(100 * MS, number, Event::Look);
         self.heartbeat(number);
@@ -63,7 +64,7 @@ impl World {
         let process = node.process.as_mut().unwrap();
         let stamp = wall.max(process.last_stamp.plus(1));
         process.last_stamp = stamp;
-        // Whoever is asked for an entry of this epoch later than the vote for another does not take it.
+        // A node that has voted in a later epoch no longer accepts entries from this epoch.
         if node.vote == Some(epoch) && process.storing.is_none() {
             process.proposals.insert(stamp, (self.promised, [node.id].into()));
             self.broadcast(number, &Message::Append(epoch, stamp));
@@ -150,7 +151,8 @@ impl World {
                 let process = node.process.as_mut().unwrap();
                 let groups = leads.keys().copied().collect();
                 process.liveness.heard(now, from_id, groups, trusts);
-                // In the wild everybody is acknowledged: safety does not rest on it.
+                // Chaos mode acknowledges every sender, because safety must not depend on this
+                // check.
                 if self.is_wild || process.liveness.is_mutual(now, from_id) {
                     let (term, stamp) = self.acknowledge(number, from_id, &leads, wanted);
                     let answer = Message::Acknowledge { sent_at, term, stamp };
@@ -167,7 +169,7 @@ impl World {
         }
     }
 
-    /// What a voter answers to a heartbeat; also the leader itself.
+    /// Computes a voter's response to a heartbeat. The leader also acknowledges its own heartbeats.
     fn acknowledge(
         &mut self,
         number: usize,
@@ -217,7 +219,7 @@ impl World {
         if node.vote >= Some(epoch) || process.storing.is_some() || !process.votes.ask(now, GROUP, epoch) {
             return;
         }
-        // As if this node's log were longer.
+        // Simulates rejecting a candidate whose log is behind.
         if is_refused {
             process.votes.record(GROUP, false);
         } else {
@@ -256,7 +258,7 @@ impl World {
         self.maybe_lead(number);
     }
 
-    /// What goes to the disk gets there in the order in which it was sent.
+    /// Schedules the completion of a floor write. Writes complete in submission order.
     fn schedule_floor(&mut self, number: usize, delay: u64, step: Hlc) {
         let process = self.nodes[number].process.as_mut().unwrap();
         let at = process.floor_stored_at.max(self.now + delay);
@@ -304,7 +306,7 @@ impl World {
         };
         holders.insert(from);
         if self.voters.reached_by_majority(|voter| holders.contains(&voter)) {
-            // `<=`: a promise includes the stamp itself.
+            // A closed timestamp is an inclusive bound.
             if stamp <= *promised {
                 self.violation = Some(Violation::Stamp);
             }
@@ -313,7 +315,8 @@ impl World {
         }
     }
 
-    /// Nobody who runs believes in its lease when a later leader was elected: that one may have committed already.
+    /// Checks that no running node holds a lease after a later leader was elected, because the new
+    /// leader may already have committed writes.
     pub(super) fn check(&mut self) {
         for node in self.nodes.iter().filter(|node| node.paused_until <= self.now) {
             let (Some(epoch), Some(process)) = (node.leads(), &node.process) else {

@@ -1,6 +1,8 @@
-//! A simulated region: the voters of one group with clocks of their own, a network that delays and loses, disks that
-//! forget what was not stored, and a checker of what leases and clock promises are for. [`Break`] breaks one rule at a
-//! time, to see that the checker finds it.
+//! Simulates the voters of one Raft group to check the safety of leases and closed timestamps.
+//!
+//! Each node has its own clock, the network delays and drops messages, and crashes lose unpersisted
+//! state. [`Break`] disables one protocol rule at a time to verify that the checker detects the
+//! resulting violation.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -17,7 +19,7 @@ use crate::model::tick::Tick;
 pub(super) const GROUP: PartitionId = PartitionId(7);
 const MS: u64 = 1000;
 
-/// A rule that is not kept.
+/// A deliberate violation of one protocol rule.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Break {
     Nothing,
@@ -37,16 +39,16 @@ pub(super) enum Break {
     LeaderStoresNothing,
 }
 
-/// What must never be.
+/// A violated safety property.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Violation {
-    /// A node believes in its lease though a later leader was elected.
+    /// A node considers its lease valid after a later leader was elected.
     Lease,
-    /// A commit has a stamp that somebody had promised not to give.
+    /// A commit was assigned a timestamp that was already closed.
     Stamp,
 }
 
-/// Numbers that look random and are the same for each seed (SplitMix64).
+/// Deterministic pseudorandom number generator (SplitMix64).
 pub(super) struct Numbers(pub(super) u64);
 
 impl Numbers {
@@ -73,7 +75,7 @@ enum Message {
     },
     Acknowledge {
         sent_at: Tick,
-        /// In which term the voter takes the sender for the leader.
+        /// Term in which the voter recognizes the heartbeat's sender as the leader.
         term: Option<u64>,
         stamp: Hlc,
     },
@@ -97,27 +99,28 @@ struct Process {
     votes: VotePromises,
     floor: ClosedTimestampFloor,
     promise: Option<(Epoch, ClosedTimestamp)>,
-    /// When the last heartbeat was sent with which a voter has acknowledged this leadership.
+    /// Send time of the latest heartbeat that each voter acknowledged in this epoch.
     promised_at: BTreeMap<MemberId, Tick>,
     last_stamp: Hlc,
     campaign: Option<(Epoch, BTreeMap<MemberId, Hlc>)>,
-    /// An election that was won, and the floor that must be durable first.
+    /// Epoch of a won election, and the floor that must be durable before the node can lead.
     won: Option<(Epoch, Hlc)>,
-    /// By stamp: what was promised by anybody when it was given, and who has the entry.
+    /// Pending proposals by timestamp: the highest closed timestamp in the group when each was
+    /// proposed, and the nodes that have its entry.
     proposals: BTreeMap<Hlc, (Hlc, BTreeSet<MemberId>)>,
     liveness: Liveness,
     candidacy: Candidacy,
     storing: Option<Epoch>,
-    /// When the last floor will be durable.
+    /// Completion time of the latest floor write.
     floor_stored_at: u64,
 }
 
 pub(super) struct Node {
     pub(super) id: MemberId,
-    /// Of the monotonic clock, in thousandths of real time.
+    /// Rate of the monotonic clock, in thousandths of real time.
     pub(super) rate: u64,
     stood_still: u64,
-    /// Of the physical clock, in microseconds.
+    /// Offset of the wall clock, in microseconds.
     skew: u64,
     vote: Option<Epoch>,
     led: Option<Epoch>,
@@ -136,7 +139,7 @@ impl Node {
         WallTime::from_micros(1_800_000_000_000_000 + now + self.skew)
     }
 
-    /// The epoch that this node believes to lead.
+    /// Returns the epoch in which this node considers itself the leader.
     pub(super) fn leads(&self) -> Option<Epoch> {
         self.process.as_ref()?.promise.as_ref().map(|(epoch, _)| *epoch)
     }
@@ -157,20 +160,20 @@ pub(super) struct World {
     voters: Voters,
     numbers: Numbers,
     broken: Break,
-    /// Whether nodes stand for election whenever they like, and things go wrong.
+    /// Enables chaos mode, in which nodes campaign at random and faults are injected.
     is_wild: bool,
-    /// How often messages come late, and nodes stand for election.
+    /// Probability that a message is delayed in chaos mode.
     late_percent: u64,
     stand_percent: u64,
-    /// The longest that the disk takes for a vote and for a floor, and the longest between two faults.
+    /// Upper bound on the time to persist a vote.
     vote_ms: u64,
     floor_ms: u64,
     fault_ms: u64,
     events: BTreeMap<(u64, u64), (usize, u64, Event)>,
     events_count: u64,
-    /// Until when the way from one node to another is cut.
+    /// End time of the network partition on each directed link, keyed by `(from, to)`.
     pub(super) cuts: BTreeMap<(usize, usize), u64>,
-    /// The node whose disk hangs: it stores no vote, and names nothing that it leads.
+    /// Node with a hung disk. It persists no votes and claims no leadership in its heartbeats.
     pub(super) hung: Option<usize>,
     pub(super) elected: Option<Epoch>,
     pub(super) elections: u64,
@@ -233,7 +236,7 @@ impl World {
         world
     }
 
-    /// Until that time in milliseconds, or the first violation.
+    /// Runs until simulated time `end_ms` or the first violation.
     pub(super) fn run_until(&mut self, end_ms: u64) {
         while let Some(entry) = self.events.first_entry() {
             if entry.key().0 > end_ms * MS || self.violation.is_some() {
@@ -258,7 +261,7 @@ impl World {
         let survives = self.numbers.percent(50);
         let node = &mut self.nodes[number];
         if let Some(process) = node.process.take() {
-            // What was on its way to the disk may have got there.
+            // An in-flight write may have reached the disk.
             if survives {
                 node.vote = node.vote.max(process.storing);
             }
@@ -355,7 +358,7 @@ impl World {
         let now = self.nodes[number].tick(self.now);
         let peers: Vec<MemberId> = self.nodes.iter().map(|node| node.id).collect();
         let node = &mut self.nodes[number];
-        // What was sent to it while it was down is lost.
+        // Drops the messages that were sent while the node was down.
         node.boot_id += 1;
         let is_silent = broken != Break::VoteAfterRestart;
         let started = now.minus_millis(if is_silent { 0 } else { VOTE_PROMISE_MS });
@@ -378,7 +381,7 @@ impl World {
             storing: None,
             floor_stored_at: 0,
         };
-        // As openraft does: a leader that restarts leads on.
+        // As in openraft, a leader keeps its leadership across a restart.
         if let Some(epoch) = node.led.filter(|led| node.vote == Some(*led)) {
             let promise = ClosedTimestamp::new(node.id, process.floor.floor());
             process.last_stamp = promise.floor();

@@ -1,16 +1,16 @@
-//! Which nodes are asked for something that is about several partitions: few of them, that together hold all.
+//! Selects a small set of nodes that together hold all partitions of a multi-partition request.
 
 use std::collections::BTreeMap;
 
 use crate::model::ids::{NodeId, PartitionId};
 use crate::model::partition_set::PartitionSet;
 
-/// Who is asked for which partitions: the node that can be asked for most of what is left, again and again, which is at most a
-/// little more than the fewest there could be. Of equals the first by name, so that all nodes choose alike. `holders` names those
-/// that can be asked for a partition.
+/// Assigns each partition to one node using greedy set cover, which approximates the minimum number
+/// of nodes. Ties are broken by node name, so every node makes the same choice. `holders` returns
+/// the nodes that can serve a partition.
 ///
 /// # Errors
-/// The partitions that nobody can be asked for.
+/// Returns the partitions that no node can serve.
 pub fn cover(
     wanted: PartitionSet,
     holders: impl Fn(PartitionId) -> Vec<NodeId>,
@@ -34,7 +34,7 @@ pub fn cover(
         let mut best: Option<(NodeId, PartitionSet)> = None;
         for (node, held) in &by_node {
             let more = held.and(&left);
-            // `>`: of equals the first.
+            // `>`: the first node wins a tie.
             if best.is_none_or(|(_, most)| more.len() > most.len()) {
                 best = Some((*node, more));
             }

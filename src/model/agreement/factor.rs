@@ -1,70 +1,76 @@
-//! How many nodes of a region hold a partition: the option `replication_factor` and what may be said there.
+//! Validation of the `replication_factor` option: the number of nodes in a region that hold each
+//! partition.
 //!
-//! It belongs to a region, since regions differ in their number of nodes, and nothing outside a region depends on it.
+//! The option is set per region, because regions differ in size and nothing outside a region
+//! depends on it.
 
 use crate::model::limits;
 
-/// Replicas where the option is not set: they survive the loss of one node.
+/// Default replication factor. Tolerates the loss of one node.
 const DEFAULT: usize = 3;
 
-/// How many replicas a partition has: 1 to [`limits::REPLICATION_FACTOR_MAX`], and not more than the region has nodes.
+/// Number of replicas per partition: from 1 to [`limits::REPLICATION_FACTOR_MAX`], and at most the
+/// number of nodes in the region.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ReplicationFactor(usize);
 
-/// Why a replication factor was not accepted. The message says what would be.
+/// An invalid replication factor. Each message suggests valid values.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum FactorError {
-    /// Zero or more than the limit.
+    /// The factor is less than 1 or above the limit.
     #[error("{0} is out of range: use an odd number from 1 to {max}", max = limits::REPLICATION_FACTOR_MAX)]
     Range(i64),
-    /// An even number costs a replica and survives nothing more: a majority of 4 is 3, as is one of 5.
+    /// The factor is even, which costs an extra replica without tolerating an extra failure. Both 4
+    /// and 5 replicas need a quorum of 3.
     #[error(
         "{given} is even: {given} replicas tolerate no more node failures than {below}; use \
          {below} or {above}"
     )]
     Even {
-        /// The number as given.
+        /// The configured factor.
         given: usize,
-        /// The odd number below.
+        /// The next lower odd number.
         below: usize,
-        /// The odd number above.
+        /// The next higher odd number.
         above: usize,
     },
-    /// The region has fewer nodes.
+    /// The factor exceeds the number of nodes in the region.
     #[error(
         "{given} replicas need {given} nodes, but the region has {nodes}: add nodes, or use \
          {most} or less"
     )]
     TooFewNodes {
-        /// The number as given.
+        /// The configured factor.
         given: usize,
-        /// The nodes of the region.
+        /// Number of nodes in the region.
         nodes: usize,
-        /// The greatest number that the region can have.
+        /// The largest valid factor for the region.
         most: usize,
     },
 }
 
 impl ReplicationFactor {
-    /// Where there are fewer nodes than that yet: one for each.
+    /// Caps the factor at the number of nodes.
     ///
     /// # Panics
-    /// When there is none.
+    /// Panics if `nodes` is zero.
     #[must_use]
     pub fn at_most(self, nodes: usize) -> Self {
         assert!(nodes > 0, "a region has at least one node");
         Self(self.0.min(nodes))
     }
 
-    /// What holds in a region of so many nodes, with the option as given. Without it: 3, or the number of nodes if
-    /// fewer. Two nodes have two replicas then: no write is lost with one of them, but none is taken either until it is
-    /// back.
+    /// Returns the effective factor for a region with `nodes` nodes.
+    ///
+    /// The default is 3, or the number of nodes if that is smaller. A two-node region therefore has
+    /// two replicas: a node failure loses no writes, but blocks new writes until the node returns.
     ///
     /// # Errors
-    /// [`FactorError`] when the option is out of range, even, or greater than the number of nodes.
+    /// Returns [`FactorError`] if the option is out of range, even, or greater than the number of
+    /// nodes.
     ///
     /// # Panics
-    /// When the region has no node, which no configuration has.
+    /// Panics if `nodes` is zero, which a valid configuration rules out.
     pub fn of_region(given: Option<i64>, nodes: usize) -> Result<Self, FactorError> {
         assert!(nodes > 0, "a region has at least one node");
         let Some(number) = given else {
@@ -81,12 +87,12 @@ impl ReplicationFactor {
                 above: given + 1,
             });
         }
-        // `>`: as many replicas as nodes is usual.
+        // `>`: one replica on every node is a common setup.
         if given > nodes {
             return Err(FactorError::TooFewNodes {
                 given,
                 nodes,
-                // The odd numbers are those that would be accepted.
+                // Round down to an odd number, because even factors are rejected.
                 most: nodes - (nodes + 1) % 2,
             });
         }

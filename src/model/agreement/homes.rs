@@ -1,26 +1,30 @@
-//! Writes under way that rely on their region being the home of a namespace, as a node of several counts them.
+//! Tracks in-flight writes that require this region to be the home region of a namespace, on one
+//! node of a multi-node region.
 //!
-//! Where a region has several nodes it is the leaders of partitions that make such writes, each in the epoch that it has
-//! noted *before* it looked whether the region is the home; the partition makes the write in that epoch or not at all. So
-//! a leader that is asked what a new home must have waits only for the writes of the epoch in which it leads: what it has
-//! begun in earlier ones was applied before it led again, or never will be. And only for those that had begun when it was
-//! asked: whatever begins later finds that the region is not the home. Under load there is always more of that.
+//! Partition leaders execute these writes. Each write records its epoch *before* the home region
+//! check, and is applied in that epoch or not at all. To report which writes a new home region
+//! needs, a leader therefore only waits for writes of its current epoch. Writes of earlier epochs
+//! were applied before it became leader again, or never will be.
+//!
+//! The leader also only waits for writes that started before the request. Later writes fail the
+//! home region check, and under load they never stop arriving.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use crate::model::agreement::member::Epoch;
 use crate::model::ids::PartitionId;
 
-/// The writes under way of one node.
+/// The in-flight home region writes of one node.
 #[derive(Debug, Default)]
 pub struct HomeWrites {
-    /// How many there ever were: each has its number.
+    /// Total number of writes started, which is also the number of the next write.
     begun: u64,
-    /// By partition, and the epoch in which they are made. Nothing is kept of what has none.
+    /// In-flight write numbers by partition and epoch. Empty sets are removed.
     under_way: BTreeMap<(PartitionId, Epoch), BTreeSet<u64>>,
 }
 
-/// One write; to be given back when it has ended, whatever came of it.
+/// Handle for an in-flight write. Must be returned to the tracker when the write finishes,
+/// regardless of the outcome.
 #[derive(Debug, PartialEq, Eq)]
 pub struct HomeWrite {
     partition: PartitionId,
@@ -28,12 +32,13 @@ pub struct HomeWrite {
     number: u64,
 }
 
-/// A moment: what had begun then, and what had not.
+/// A marker that separates the writes started so far from later writes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct HomeMark(u64);
 
 impl HomeWrites {
-    /// A write begins that is to be made in an epoch. To be called before it is looked whether the region is the home.
+    /// Registers a write in the given epoch. Must be called before checking that this region is the
+    /// home region.
     pub fn begin(&mut self, partition: PartitionId, epoch: Epoch) -> HomeWrite {
         let number = self.begun;
         self.begun += 1;
@@ -48,7 +53,8 @@ impl HomeWrites {
         }
     }
 
-    /// A write has ended: it was made, refused, or left to its partition by a client that has gone.
+    /// Unregisters a write that was applied, rejected, or left with its partition after the client
+    /// disconnected.
     pub fn end(&mut self, write: &HomeWrite) {
         let place = (write.partition, write.epoch);
         if let Some(numbers) = self.under_way.get_mut(&place) {
@@ -59,18 +65,19 @@ impl HomeWrites {
         }
     }
 
-    /// Now.
+    /// Returns a marker that covers all writes started so far.
     #[must_use]
     pub fn mark(&self) -> HomeMark {
         HomeMark(self.begun)
     }
 
-    /// Whether a write of a partition in an epoch that had begun then has not ended.
+    /// Returns whether any write that started before `mark` is still in flight in the given
+    /// partition and epoch.
     #[must_use]
     pub fn is_under_way(&self, partition: PartitionId, epoch: Epoch, mark: HomeMark) -> bool {
         let numbers = self.under_way.get(&(partition, epoch));
         let first = numbers.and_then(BTreeSet::first);
-        // `<`: the mark is the number of the next one that begins.
+        // `<`: the mark is the number of the next write.
         first.is_some_and(|first| *first < mark.0)
     }
 }

@@ -1,6 +1,8 @@
-//! What is counted as under way, and why no write of an old home is missing in what it says that the new one needs
-//! (decision 0018, "Homes"): a partition with leaders that come and go, writes of all of them at every step, and one
-//! hand-over, in random order. Each rule of the argument is taken away in turn, and its loss is seen.
+//! Tests the tracking of in-flight writes during a home region handover (decision 0018, "Homes").
+//!
+//! The version vector that the old home reports must cover all of its writes. A model of one
+//! partition randomly interleaves leader changes, writes and a handover. Each protocol rule is then
+//! omitted in turn to show that it is necessary.
 
 use std::collections::BTreeSet;
 
@@ -57,35 +59,35 @@ fn other_epochs_and_partitions_are_not_waited_for() {
     assert!(writes.is_under_way(Q, epoch(3, 0), mark));
 }
 
-/// A rule that is taken away.
+/// A protocol rule that the model omits.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Without {
     Nothing,
-    /// Writes are counted when it was found that the region is the home.
+    /// Writes are registered only after the home region check.
     CountBeforeLook,
-    /// They note their epoch when it was found.
+    /// Writes record their epoch only after the home region check.
     EpochBeforeLook,
-    /// The partition makes them in whichever epoch it leads.
+    /// The partition proposes a write in its current epoch, regardless of the write's epoch.
     Bound,
-    /// What was handed to the partition by a client that has gone is not waited for.
+    /// The handover does not wait for submitted writes whose clients have disconnected.
     Drain,
-    /// Whoever is asked answers, without a look whether it still leads.
+    /// The queried node responds without confirming that it is still the leader.
     Confirm,
-    /// What is under way is not waited for.
+    /// The handover does not wait for in-flight writes.
     Wait,
-    /// A leader answers before it has applied what those before it have agreed on.
+    /// A leader responds before applying the entries committed by earlier leaders.
     Barrier,
 }
 
 #[derive(Debug)]
 enum Step {
-    /// Nothing noted.
+    /// Not yet registered.
     New,
-    /// With its epoch, counted.
+    /// Registered as in flight under its epoch.
     Begun(HomeWrite),
-    /// It was found that the region is the home.
+    /// Passed the home region check.
     AtHome(Epoch, Option<HomeWrite>),
-    /// With the partition; its client may have gone, so that nobody counts it any more.
+    /// Submitted to the partition. No longer registered if its client has disconnected.
     Handed(Epoch, Option<HomeWrite>),
 }
 
@@ -94,7 +96,7 @@ struct Write {
     step: Step,
 }
 
-/// How far the leader that was asked has come.
+/// Progress of the handover query on the leader.
 #[derive(Debug, Clone, Copy)]
 enum Asked {
     NotYet,
@@ -113,22 +115,22 @@ enum Asked {
 struct World {
     random: u64,
     without: Without,
-    /// Until the first write of the hand-over is agreed on.
+    /// `true` until the first write of the handover is committed.
     is_home: bool,
-    /// The latest one.
+    /// Epoch of the latest election.
     epoch: Epoch,
-    /// The latest one whose beginning was agreed on.
+    /// Latest epoch whose barrier entry is committed.
     served: Epoch,
-    /// In which each node believes to lead.
+    /// Epoch in which each node considers itself the leader.
     leads_in: [Option<Epoch>; 3],
-    /// It has applied what there was when it was elected.
+    /// Whether each node has applied all entries that precede its election.
     serves: [bool; 3],
-    /// What each has handed to openraft, as far as nobody knows what becomes of it.
+    /// Epochs of the unresolved proposals that each node has submitted to openraft.
     proposed: [Vec<Epoch>; 3],
     writes: Vec<Write>,
     counted: [HomeWrites; 3],
     asked: Asked,
-    /// A write was made that is not in the vector.
+    /// Whether a write took effect that the reported version vector does not cover.
     has_missed: bool,
 }
 
@@ -159,7 +161,6 @@ impl World {
         usize::try_from(self.random.wrapping_mul(0x2545_f491_4f6c_dd1d) >> 40).unwrap() % bound
     }
 
-    /// A write takes effect.
     fn make(&mut self) {
         self.has_missed |= matches!(self.asked, Asked::Answered);
     }
@@ -170,7 +171,7 @@ impl World {
                 0..=1 => self.elect(),
                 2 => {
                     let node = self.below(3);
-                    // It hears that another one leads.
+                    // The node steps down if a later leader was elected.
                     self.leads_in[node] = self.leads_in[node].filter(|led| *led == self.epoch);
                 }
                 3 => self.is_home = false,
@@ -187,7 +188,7 @@ impl World {
         self.has_missed
     }
 
-    /// Somebody is elected.
+    /// Elects a random node.
     fn elect(&mut self) {
         let node = self.below(3);
         self.epoch = epoch(self.epoch.term + 1, node);
@@ -198,7 +199,7 @@ impl World {
     fn apply_barrier(&mut self, node: usize) {
         for proposer in 0..3 {
             for made_in in std::mem::take(&mut self.proposed[proposer]) {
-                // What was proposed under an epoch that is over already has come too late.
+                // Proposals from before the last committed barrier can no longer commit.
                 if made_in >= self.served && self.below(2) == 0 {
                     self.make();
                 }
@@ -208,8 +209,8 @@ impl World {
         self.serves[node] = true;
     }
 
-    /// The oldest proposal of the one who leads is agreed on; or its beginning is, and what was proposed before is in its log, or
-    /// lost for ever.
+    /// Commits the leader's barrier entry if it is pending, or else the leader's oldest proposal.
+    /// The barrier either commits or permanently discards each earlier proposal.
     fn agree(&mut self) {
         let Some(node) = (0..3).find(|node| self.leads_in[*node] == Some(self.epoch)) else {
             return;
@@ -255,7 +256,8 @@ impl World {
                 Step::AtHome(led, Some(self.counted[node].begin(P, led)))
             }
             (Step::AtHome(epoch, Some(write)), _) => {
-                // Its client may go at any time from here on; the partition has it all the same.
+                // The client may now disconnect at any time, but the partition still processes the
+                // write.
                 if self.below(3) == 0 {
                     self.counted[node].end(&write);
                     Step::Handed(epoch, None)
@@ -303,7 +305,7 @@ impl World {
                 let leads = self.leads_in[node] == Some(epoch);
                 let is_confirmed = leads && self.epoch == epoch || self.without == Without::Confirm;
                 if !leads && self.without != Without::Confirm {
-                    // Whoever asks asks somebody else.
+                    // The requester retries on another node.
                     self.asked = Asked::NotYet;
                 } else if is_confirmed && (is_settled || self.without == Without::Drain) {
                     self.asked = Asked::Answered;

@@ -1,13 +1,15 @@
-//! Which nodes of the region are gone, and so which groups have no leader: one failure detector for each pair of nodes,
-//! none for groups.
+//! Detects failed nodes in a region, and from them the groups that have no leader. There is one
+//! failure detector per pair of nodes instead of one per group.
 //!
-//! Nodes tell each other every [`HEARTBEAT_INTERVAL_MS`] that they live, which groups they lead, and which nodes they
-//! trust; all others they suspect, also those that they have not learnt of. A node alone deposes nobody: a leader is
-//! given up when a majority of the group suspects it, so that one that has lost only its own way to the leader does not
-//! depose it again and again. Instead the leader hands over to one that both reach ([`Liveness::successor`]).
+//! Every [`HEARTBEAT_INTERVAL_MS`], each node sends a heartbeat listing the groups it leads and the
+//! nodes it trusts. All other nodes count as suspected, including nodes unknown to the sender. A
+//! leader is only deposed when a majority of its group suspects it, so a single node with a broken
+//! link to the leader cannot force repeated elections. Instead, the leader transfers leadership to
+//! a node that both can reach ([`Liveness::successor`]).
 //!
-//! Silence is judged by phi accrual (Hayashibara et al. 2004), and never before [`VOTE_PROMISE_MS`] have passed: who
-//! says that it suspects a node has no promise to it left, so that the votes that follow are not refused.
+//! Failure detection uses phi accrual (Hayashibara et al. 2004), with a minimum timeout of
+//! [`VOTE_PROMISE_MS`]. By the time a node suspects a leader, the lease it granted has expired and
+//! cannot block the election that follows.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -18,45 +20,51 @@ use crate::model::health::Suspicion;
 use crate::model::ids::PartitionId;
 use crate::model::tick::Tick;
 
-/// How often a node tells the others that it lives: eight times within a lease, so that it outlasts some that are lost.
+/// Interval between heartbeats. A lease spans eight heartbeats, so it tolerates the loss of
+/// several.
 pub const HEARTBEAT_INTERVAL_MS: u64 = 100;
-/// A silence as improbable as 10^-8 is suspect, where heartbeats come so irregularly that a second is not enough.
+/// Phi threshold for suspecting a node, equivalent to a probability of 10^-8. Matters when
+/// heartbeats are so irregular that a one-second timeout is too short.
 const PHI_SUSPECT: f64 = 8.0;
-/// How long a member that was slow with entries comes behind the others. Then it is tried again, which costs one write of each minute some
-/// milliseconds where it still is.
+/// Time for which a member that replicated slowly is ranked last. The member is then tried again.
+/// If it is still slow, this delays one write per minute by a few milliseconds.
 const SLOW_MS: u64 = 60_000;
-/// How long another node must have been better connected before it leads in the place of this one. A node that goes is missed by some a little
-/// earlier than by others, and one that is back reaches some first: dialling it may take three seconds.
+/// Time for which another node must be better connected before leadership is transferred to it.
+/// Connectivity differs briefly whenever a node fails or returns, because peers detect the change
+/// at different times and reconnecting can take three seconds.
 const BETTER_CONNECTED_MS: u64 = 5_000;
-/// How long a member is handed nothing that was not elected when it last was. It may have a slow disk, and each attempt costs a group a second
-/// or more without writes.
+/// Backoff after a failed leadership transfer to a member. The member may have a slow disk, and
+/// each attempt blocks the group's writes for a second or more.
 const DECLINED_MS: u64 = 20_000;
 
-/// What one node knows of the others.
+/// One node's view of the liveness of its peers.
 #[derive(Debug)]
 pub struct Liveness {
     own: MemberId,
     peers: BTreeMap<MemberId, Peer>,
 }
 
-/// One of the others, by its last heartbeat.
+/// State of a peer as of its last heartbeat.
 #[derive(Debug)]
 struct Peer {
     suspicion: Suspicion,
     heard_at: Tick,
     leads: BTreeSet<PartitionId>,
-    /// Whom it trusts; none before its first heartbeat, until which it suspects nobody.
+    /// The members that the peer trusts. `None` before its first heartbeat, which counts as
+    /// suspecting no member.
     trusts: Option<BTreeSet<MemberId>>,
-    /// When another member last had entries before it that were sent to that one later.
+    /// Last time another member replicated entries first, although they were sent to this peer
+    /// earlier.
     overtaken_at: Option<Tick>,
-    /// Since when it has been connected to more nodes than this one.
+    /// Time since which the peer has been connected to more nodes than the local node.
     better_connected_at: Option<Tick>,
-    /// When it was last not elected though a group was handed to it.
+    /// Last time a leadership transfer to the peer failed.
     declined_at: Option<Tick>,
 }
 
 impl Peer {
-    /// Counts from `now`, as if it had been heard: a node that starts suspects nobody at once.
+    /// Creates a peer as if a heartbeat had arrived at `now`, so that a starting node does not
+    /// suspect its peers immediately.
     fn new(now: Tick) -> Self {
         let mut suspicion = Suspicion::new(HEARTBEAT_INTERVAL_MS);
         suspicion.heard(now);
@@ -76,7 +84,7 @@ impl Peer {
         trusts.is_some_and(|trusts| !trusts.contains(&member))
     }
 
-    /// `>=`: both have lasted so long.
+    /// Returns whether both the minimum timeout and the phi threshold have been reached.
     fn is_silent(&self, now: Tick) -> bool {
         now.millis_since(self.heard_at) >= VOTE_PROMISE_MS
             && self.suspicion.phi(now).is_some_and(|phi| phi >= PHI_SUSPECT)
@@ -84,7 +92,7 @@ impl Peer {
 }
 
 impl Liveness {
-    /// Of a node that has started.
+    /// Creates the state for a node that started at `now`.
     #[must_use]
     pub fn new(own: MemberId, peers: impl IntoIterator<Item = MemberId>, now: Tick) -> Self {
         let mut liveness = Self {
@@ -95,7 +103,7 @@ impl Liveness {
         liveness
     }
 
-    /// The other nodes of the region from now on. What is known of those that stay is kept.
+    /// Replaces the set of peers, preserving the state of the peers that remain.
     pub fn set_peers(&mut self, peers: impl IntoIterator<Item = MemberId>, now: Tick) {
         let mut before = std::mem::take(&mut self.peers);
         let peers = peers.into_iter().filter(|peer| *peer != self.own);
@@ -104,7 +112,8 @@ impl Liveness {
             .collect();
     }
 
-    /// A heartbeat has come. Those of unknown nodes are nobody's: they are not of this region.
+    /// Records a heartbeat. Heartbeats from unknown nodes are ignored, because those nodes are not
+    /// members of the region.
     pub fn heard(
         &mut self,
         now: Tick,
@@ -119,42 +128,45 @@ impl Liveness {
         peer.heard_at = now;
         peer.leads = leads;
         peer.trusts = Some(trusts);
-        // `<`: of two that have lost as many, the leader stays.
+        // `<`: the current leader wins a tie.
         let is_better = self.lost_by(now, from) < self.lost_by(now, self.own);
         if let Some(peer) = self.peers.get_mut(&from) {
             peer.better_connected_at = is_better.then(|| peer.better_connected_at.unwrap_or(now));
         }
     }
 
-    /// What is known of a node that is heard. The last words of others say nothing.
+    /// Returns the peer's state if it is reachable. The last heartbeat of an unreachable peer is
+    /// stale.
     fn heard_peer(&self, now: Tick, member: MemberId) -> Option<&Peer> {
         self.peers.get(&member).filter(|peer| !peer.is_silent(now))
     }
 
-    /// What this node's heartbeats say: whom it knows and does not suspect. A list of suspects would not do: a node that
-    /// has not learnt of a new leader could not name it, and would never count towards giving it up.
+    /// Returns the known peers that this node does not suspect, for inclusion in heartbeats.
+    ///
+    /// A list of suspects would not work. A node that is unaware of a new leader could not list it,
+    /// and would never count toward the majority that deposes it.
     #[must_use]
     pub fn trusted(&self, now: Tick) -> BTreeSet<MemberId> {
         let heard = self.peers.iter().filter(|(_, peer)| !peer.is_silent(now));
         heard.map(|(member, _)| *member).collect()
     }
 
-    /// Whom this node knows and does not hear.
+    /// Returns the known peers that are unreachable.
     #[must_use]
     pub fn suspected(&self, now: Tick) -> BTreeSet<MemberId> {
         let silent = self.peers.iter().filter(|(_, peer)| peer.is_silent(now));
         silent.map(|(member, _)| *member).collect()
     }
 
-    /// Whether a node and this one hear each other. Where only one does, the way is cut in one direction, and this node's
-    /// promises would be of no use: such heartbeats are not acknowledged.
+    /// Returns whether this node and `member` receive each other's heartbeats. Heartbeats over a
+    /// one-way link are not acknowledged, because the sender could not use the lease.
     #[must_use]
     pub fn is_mutual(&self, now: Tick, member: MemberId) -> bool {
         let peer = self.heard_peer(now, member);
         peer.is_some_and(|peer| !peer.suspects(self.own))
     }
 
-    /// Whether two nodes do not hear each other, as far as is known here.
+    /// Returns whether the link between two nodes is known to be down in either direction.
     fn are_apart(&self, now: Tick, one: MemberId, other: MemberId) -> bool {
         if one == self.own {
             return !self.is_mutual(now, other);
@@ -169,39 +181,44 @@ impl Liveness {
         suspects(one, other) || suspects(other, one)
     }
 
-    /// With how many nodes of the region a member is [apart](Self::are_apart).
+    /// Returns the number of nodes in the region from which `member` is
+    /// [disconnected](Self::are_apart).
     fn lost_by(&self, now: Tick, member: MemberId) -> usize {
         let others = self.peers.keys().chain([&self.own]);
         let lost = others.filter(|other| **other != member && self.are_apart(now, member, **other));
         lost.count()
     }
 
-    /// A group was handed to a member, which was not elected in time.
+    /// Records that `member` was not elected in time after a leadership transfer.
     pub fn declined(&mut self, now: Tick, member: MemberId) {
         if let Some(peer) = self.peers.get_mut(&member) {
             peer.declined_at = Some(now);
         }
     }
 
-    /// What is known of a member that could take a group over, unless it is `unfit` to lead.
+    /// Returns the peer's state if it is eligible to lead: it is reachable, is not in `unfit`, and
+    /// has no recent failed transfer.
     fn could_lead(&self, now: Tick, member: MemberId, unfit: &BTreeSet<MemberId>) -> Option<&Peer> {
         let peer = self.heard_peer(now, member)?;
-        // `<`: after so long it is tried again.
+        // `<`: the member is eligible again as soon as the backoff has elapsed.
         let has_declined = peer
             .declined_at
             .is_some_and(|at| now.millis_since(at) < DECLINED_MS);
         (!has_declined && !unfit.contains(&member)).then_some(peer)
     }
 
-    /// Who should take a group over from this node, which leads it; none where this one should go on. Whoever is connected to more nodes
-    /// comes first, since a node that does not reach the leader can neither pass requests on to it nor get its entries; then the first of
-    /// `order`, in which members should lead. Nobody who is `unfit` to lead comes at all.
+    /// Returns the member to which this leader should transfer a group, or `None` if it should keep
+    /// leading.
+    ///
+    /// A better connected member takes priority, because a node that cannot reach the leader can
+    /// neither forward requests nor receive entries. Otherwise the first member of `order`, the
+    /// leader preference order, is chosen. Members in `unfit` are never chosen.
     #[must_use]
     pub fn successor(&self, now: Tick, order: &[MemberId], unfit: &BTreeSet<MemberId>) -> Option<MemberId> {
         let is_better = |member: &MemberId| {
             let peer = self.could_lead(now, *member, unfit);
             let since = peer.and_then(|peer| peer.better_connected_at);
-            // `>=`: it has lasted so long.
+            // `>=`: the stabilization period has elapsed.
             since.is_some_and(|since| now.millis_since(since) >= BETTER_CONNECTED_MS)
         };
         let could_lead = |member: &MemberId| self.could_lead(now, *member, unfit).is_some();
@@ -209,31 +226,32 @@ impl Liveness {
         if let Some(better) = members.clone().find(is_better) {
             return Some(better);
         }
-        // Where this node does not belong, anybody else is better than it.
+        // If this node is not a planned voter, any eligible member is preferable.
         if !order.contains(&self.own) {
             return members.find(could_lead);
         }
-        // `<=`: one that has lost more would hand it back.
+        // `<=`: a member with worse connectivity would transfer leadership back.
         let is_fit =
             |first: &MemberId| could_lead(first) && self.lost_by(now, *first) <= self.lost_by(now, self.own);
         members.next().filter(is_fit)
     }
 
-    /// A member still lacks entries of this leader's that another one has, to which they were sent later. Its heartbeats say nothing of
-    /// that: they do not wait for its disk.
+    /// Records that `member` is still missing entries that another member has replicated, although
+    /// they were sent to `member` first. Heartbeats cannot reveal this, because they do not wait
+    /// for the disk.
     pub fn overtaken(&mut self, now: Tick, member: MemberId) {
         if let Some(peer) = self.peers.get_mut(&member) {
             peer.overtaken_at = Some(now);
         }
     }
 
-    /// Those of `order` that hear this node and are heard. Who was overtaken lately comes last; of several the one for whom that is
-    /// longest ago comes first.
+    /// Returns the members of `order` that are reachable in both directions. Recently overtaken
+    /// members come last, ordered from least to most recently overtaken.
     #[must_use]
     pub fn fastest_first(&self, now: Tick, order: &[MemberId]) -> Vec<MemberId> {
         let heard = order.iter().copied();
         let mut heard: Vec<MemberId> = heard.filter(|member| self.is_mutual(now, *member)).collect();
-        // Stable: all others stay in their order.
+        // The sort is stable, so all other members keep their order.
         heard.sort_by_key(|member| {
             let overtaken_at = self.peers.get(member).and_then(|peer| peer.overtaken_at);
             overtaken_at.filter(|at| now.millis_since(*at) < SLOW_MS)
@@ -241,8 +259,9 @@ impl Liveness {
         heard
     }
 
-    /// Whether somebody should stand for election in a group: nobody says that it leads it, but nodes that a majority of
-    /// the voters has given up. To be asked by a voter that does not lead.
+    /// Returns whether the group needs an election: every node that claims to lead it is
+    /// disconnected from a majority of the voters. Must be called on a voter that is not the
+    /// leader.
     #[must_use]
     pub fn is_leaderless(&self, now: Tick, group: PartitionId, voters: &Voters) -> bool {
         let leaders = self.peers.iter().filter(|(_, peer)| peer.leads.contains(&group));
@@ -251,7 +270,7 @@ impl Liveness {
             .all(|leader| voters.reached_by_majority(|voter| self.is_given_up_by(now, leader, voter)))
     }
 
-    /// Whether a voter that is heard and a leader do not hear each other.
+    /// Returns whether `voter` is reachable from this node and disconnected from `leader`.
     fn is_given_up_by(&self, now: Tick, leader: MemberId, voter: MemberId) -> bool {
         let is_heard = voter == self.own || self.heard_peer(now, voter).is_some();
         is_heard && self.are_apart(now, leader, voter)

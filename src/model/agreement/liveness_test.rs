@@ -1,5 +1,5 @@
-//! Who is given up, and by whom; and in a simulated region whose clocks differ: a dead leader is replaced in time, and a
-//! living one is not.
+//! Tests failure detection. Also checks, in a simulated region with clock drift, that a dead leader
+//! is replaced promptly and a live leader is not.
 
 use proptest::prelude::*;
 
@@ -25,7 +25,8 @@ fn all_but(suspects: &[MemberId]) -> BTreeSet<MemberId> {
     members.filter(|member| !suspects.contains(member)).collect()
 }
 
-/// Node 3 hears node 1, which leads, until `leader_ms`, and node 2 until 3 s; node 2 says whom it suspects.
+/// Returns the state of node 3 after heartbeats from the leader, node 1, until `leader_ms` and from
+/// node 2 until 3 s. Node 2 reports that it suspects `suspects`.
 fn heard(leader_ms: u64, suspects: &[MemberId]) -> Liveness {
     let [first, second, third] = members();
     let mut liveness = Liveness::new(third, members(), at(0));
@@ -105,7 +106,7 @@ fn a_leader_is_given_up_by_a_majority_only() {
     assert!(is_leaderless(&heard(1000, &[first])));
 }
 
-/// Seed 1488 of three nodes.
+/// Regression test for simulation seed 1488 with three nodes.
 #[test]
 fn a_voter_that_has_not_learnt_of_the_leader_has_given_it_up() {
     let [_, second, third] = members();
@@ -161,8 +162,8 @@ fn unknown_and_former_nodes_are_not_minded() {
     );
 }
 
-/// Who should lead in the place of each of three nodes, by what that one knows after so long. Some do not hear others for a while from the
-/// second second on: `is_cut` says so of the way from one to another.
+/// Returns the successor that each of three nodes would choose at `until_ms`. Between 1 s and 20 s,
+/// heartbeats are dropped on the directed links that `is_cut` selects.
 fn successors(until_ms: u64, is_cut: fn(usize, usize) -> bool) -> [Option<MemberId>; 3] {
     let members = members();
     let mut nodes = members.map(|own| Liveness::new(own, members, at(0)));
@@ -227,7 +228,7 @@ fn a_node_that_is_gone_changes_no_other_leader() {
     }
 }
 
-/// A region of three that has a leader since a while, and which node it is.
+/// Returns a three-node region with a stable leader, and the leader's index.
 fn settled(seed: u64) -> (World, usize) {
     let mut world = World::new(seed, 3, false, Break::Nothing);
     world.run_until(6000);
@@ -240,7 +241,6 @@ fn settled(seed: u64) -> (World, usize) {
     (world, leader.unwrap())
 }
 
-/// The nodes other than that one.
 fn others(leader: usize) -> [usize; 2] {
     [(leader + 1) % 3, (leader + 2) % 3]
 }

@@ -1,4 +1,4 @@
-//! A node as a member of groups: its name and the incarnation of its data folder. And its leadership of one: since which vote.
+//! Identifiers for Raft group members and leadership epochs.
 
 use std::fmt;
 
@@ -6,17 +6,17 @@ use serde::{Deserialize, Serialize};
 
 use crate::model::ids::{Incarnation, NodeId};
 
-/// Who votes. A node whose data were lost comes back as another member, so that none votes twice under one identity.
+/// Identifies a member of a Raft group. A node that loses its data returns as a different member,
+/// so it cannot vote twice under the same identity.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct MemberId {
-    /// The node.
     pub node: NodeId,
-    /// Of its data folder.
+    /// Incarnation of the node's data directory.
     pub incarnation: Incarnation,
 }
 
 impl fmt::Display for MemberId {
-    /// Node and incarnation: `us-east-1@1790000000`.
+    /// Formats the ID as node and incarnation, for example `us-east-1@1790000000`.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}@{}", self.node, self.incarnation.0)
     }
@@ -28,11 +28,12 @@ impl fmt::Debug for MemberId {
     }
 }
 
-/// Term and leader, in the order in which votes and log ids of openraft compare: a later epoch is a greater one.
+/// Identifies a leadership by term and leader. Epochs are ordered like openraft's votes and log
+/// IDs, so a later epoch compares greater.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Epoch {
     /// The term of the vote.
     pub term: u64,
-    /// Who was voted for. One term can have several, one after the other.
+    /// The member that received the vote. A term can have several successive leaders.
     pub leader: MemberId,
 }

@@ -1,16 +1,19 @@
-//! Which nodes a region has, which of them vote in each group, and the next step from how a group is to how it should be.
+//! Plans the members and voters of each Raft group in a region, and computes the next step toward
+//! that plan.
 //!
-//! The nodes of a region stand in the membership of the group of partition 0 ([`REGION_GROUP`]), which all of them are in:
-//! a change of it is agreed on like anything else. The leader of every other group follows it, one safe step after the
-//! other, and so does a leader that comes after it: there is nothing to remember between the steps.
+//! The region's node list is the membership of partition 0's group ([`REGION_GROUP`]), so changes
+//! to it are committed through Raft. The leader of every other group converges on that list one
+//! safe step at a time. No state is kept between steps, so a new leader can continue at any point.
 //!
-//! **Copies.** All nodes are in the region's group. In each other group are those that placement names, which vote; a drained node
-//! keeps the copies that it would have if it were active, without votes, so that it need not get them again.
+//! **Replicas.** Every node belongs to the region group. Each other group consists of the voters
+//! chosen by placement. A drained node keeps, as a learner, the replicas it would hold if it were
+//! active, so they need not be copied again.
 //!
-//! **Steps.** Nodes that are missing learn first; when they have what the group has, the voters are replaced, by joint
-//! consensus; who does not vote any more and is to have no copy is forgotten then, and gives its copy up by itself. The number of
-//! voters is that of the replication factor, and a copy more is there before one is given up, so that no step lowers how many losses a
-//! partition survives.
+//! **Steps.** Missing nodes are first added as learners. Once they have caught up, the voters are
+//! replaced through joint consensus. Members that need neither a vote nor a replica are then
+//! removed, and delete their replicas themselves. The number of voters equals the replication
+//! factor, and a new replica is added before an old one is dropped, so no step reduces a
+//! partition's fault tolerance.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -23,18 +26,18 @@ use crate::model::agreement::placement::{Placement, PlacementNode};
 use crate::model::agreement::voters::Voters;
 use crate::model::ids::{NodeId, PartitionCount, PartitionId, Zone};
 
-/// The group whose membership is that of the region.
+/// The group whose membership defines the nodes of the region.
 pub const REGION_GROUP: PartitionId = PartitionId(0);
 
-/// What a node of a region is for. The order of the variants is persisted: append only.
+/// The role of a node in its region. The variant order is persisted, so only append new variants.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Serialize, Deserialize)]
 pub enum NodeRole {
-    /// It votes and leads where it is placed.
+    /// Votes and leads according to placement.
     #[default]
     Active,
-    /// It leads nothing, and votes only where there are too few others. It keeps its copies.
+    /// Keeps its replicas but does not lead. Votes only if there are too few active nodes.
     Drained,
-    /// It is to have nothing any more.
+    /// Is being removed from the region and gives up all its replicas.
     Leaving,
 }
 
@@ -48,111 +51,112 @@ impl fmt::Display for NodeRole {
     }
 }
 
-/// What an operator wants of a node.
+/// A membership change requested by an operator.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum NodeChange {
-    /// It is to take part, or again.
+    /// Adds the node to the region, or reactivates it.
     Add,
-    /// See [`NodeRole::Drained`].
+    /// Changes the node's role to [`NodeRole::Drained`].
     Drain,
-    /// It is to have nothing any more.
+    /// Removes the node from the region.
     Remove {
-        /// Also where partitions have fewer copies afterwards than they should.
+        /// Allows the removal even if it leaves partitions under-replicated.
         fewer_copies: bool,
     },
 }
 
-/// Why a node is not changed. Each says what to do.
+/// A failed membership change. Each message includes the corrective action.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 pub enum ChangeNodeError {
-    /// It is not one of the region's by configuration.
+    /// The node is not configured for this region.
     #[error(
         "{0} is not listed for this region in the region leader's regions.toml: add it on all \
          nodes and reload the configuration"
     )]
     NotConfigured(NodeId),
-    /// It is no member.
+    /// The node is not a member of the region.
     #[error("{0} is not a member of this region: run `atoll node list` to see the members")]
     NotAMember(NodeId),
-    /// It was never met.
+    /// No connection to the node has been established.
     #[error("{0} is unreachable: start it with the same regions.toml as the other nodes, then try again")]
     NotReached(NodeId),
-    /// Its disk is another one than that of the member with its name.
+    /// The node has a different data directory than the existing member with the same name.
     #[error(
         "{} is already a member of this region as {member}, whose disk was lost: run `atoll node \
          remove {}` first, then add it again", member.node, member.node
     )]
     OtherIncarnation {
-        /// The member.
+        /// The existing member.
         member: MemberId,
     },
-    /// There would be nobody left.
+    /// The change would leave no active node.
     #[error("{0} is the only active node in this region: add another node first")]
     LastNode(NodeId),
-    /// There would be too few copies.
+    /// The change would leave fewer nodes than the replication factor.
     #[error(
         "removing {node} would leave this region with {left} nodes for {factor} replicas: add \
          another node first, or pass `--fewer-copies` to accept fewer replicas"
     )]
     FewerCopies {
-        /// Which.
+        /// The node to remove.
         node: NodeId,
-        /// How many nodes are left.
+        /// Number of remaining nodes.
         left: usize,
-        /// How many copies there should be.
+        /// The replication factor.
         factor: usize,
     },
-    /// Those that are left could not agree on it.
+    /// The remaining reachable nodes would not form a quorum.
     #[error(
         "without {node}, too few nodes in this region are reachable to form a quorum \
          (unreachable: {}): start them first", .silent.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ")
     )]
     TooManySilent {
-        /// Which.
+        /// The node to change.
         node: NodeId,
-        /// Who is not heard.
+        /// The unreachable nodes.
         silent: BTreeSet<NodeId>,
     },
-    /// Another change is under way.
+    /// Another membership change is in progress.
     #[error("another membership change is in progress in this region: try again in a second")]
     UnderWay,
-    /// The leader was lost, or the group has failed.
+    /// The outcome is unknown because leadership was lost or the group failed.
     #[error(
         "the change may or may not have been applied: {0}; run `atoll node list` to check the \
          current membership"
     )]
     Unknown(String),
-    /// No leader was asked, since there is none; the text says why, and what to do.
+    /// The request was not sent because there is no leader. The message gives the cause and the
+    /// corrective action.
     #[error("{0}")]
     NoLeader(String),
 }
 
-/// The members of a group, with their roles where it is that of the region.
+/// The members of a group. The roles are only meaningful in the region group.
 pub type Members = BTreeMap<MemberId, NodeRole>;
 
-/// Which nodes of a region have a copy of a partition, besides those that vote for it.
+/// Selects the nodes that hold non-voting replicas of a partition.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Copies {
-    /// All of them.
+    /// Every node holds a replica.
     Everywhere,
-    /// None but drained ones that would vote if they were active.
+    /// Only drained nodes that would be voters if they were active.
     Placed,
 }
 
-/// How it is in this version.
+/// The learner policy used by this version.
 pub const COPIES: Copies = Copies::Placed;
 
-/// How the groups of a region should be.
+/// The target membership of every group in a region.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Plan {
     members: Members,
     orders: Vec<Vec<MemberId>>,
-    /// By partition: who has a copy and no vote.
+    /// Non-voting replicas, indexed by partition.
     learners: Vec<Vec<MemberId>>,
 }
 
 impl Plan {
-    /// The plan for these members. `zones` are those of the configuration.
+    /// Computes the plan for `members`, using the configured `zones`.
     #[must_use]
     pub fn new(
         partitions: PartitionCount,
@@ -173,7 +177,7 @@ impl Plan {
         let (placed, spare) = placed(&members, factor.get());
         let mut orders = replicas(partitions, factor, &placed, zones);
         if !placed.is_empty() {
-            // They vote, and lead when nobody else is there.
+            // Spare members vote, but lead only if no other member is available.
             for order in &mut orders {
                 order.extend(&spare);
             }
@@ -198,26 +202,27 @@ impl Plan {
         &self.members
     }
 
-    /// The voters of a partition, in the order in which they should lead it.
+    /// Returns the voters of a partition in leader preference order.
     ///
     /// # Panics
-    /// When there is no such partition.
+    /// Panics if the partition does not exist.
     #[must_use]
     pub fn order(&self, partition: PartitionId) -> &[MemberId] {
         &self.orders[usize::from(partition.0)]
     }
 
-    /// Who is to have a copy of a partition, with a vote or without.
+    /// Returns the voters and learners that should hold a replica of the partition.
     ///
     /// # Panics
-    /// When there is no such partition.
+    /// Panics if the partition does not exist.
     #[must_use]
     pub fn copies(&self, partition: PartitionId) -> BTreeSet<MemberId> {
         let learners = &self.learners[usize::from(partition.0)];
         self.order(partition).iter().chain(learners).copied().collect()
     }
 
-    /// What the leader of a group does next. `is_abreast` says of a member that learns whether it has what the leader has.
+    /// Returns the next step for the group's leader. `is_abreast` reports whether a learner has
+    /// caught up with the leader.
     #[must_use]
     pub fn next_step(
         &self,
@@ -240,11 +245,11 @@ impl Plan {
         }
         let now = group.voters.latest();
         if group.voters.is_joint() {
-            // What was begun is finished first, whoever has begun it.
+            // Complete a pending joint consensus first, even if another leader started it.
             return MembershipStep::Vote(now.clone());
         }
         let mut wanted: BTreeSet<MemberId> = order.iter().copied().collect();
-        // Who leads votes until it has handed over.
+        // The leader remains a voter until it has transferred leadership.
         wanted.insert(own);
         if *now != wanted {
             let behind: BTreeSet<MemberId> = wanted
@@ -268,7 +273,7 @@ impl Plan {
         }
     }
 
-    /// Whether a group is as it should be, whoever leads it.
+    /// Returns whether the group's membership matches the plan, regardless of which member leads.
     #[must_use]
     pub fn is_reached_by(&self, group: &GroupMembers) -> bool {
         let wanted: BTreeSet<MemberId> = self.order(group.partition).iter().copied().collect();
@@ -277,14 +282,15 @@ impl Plan {
     }
 }
 
-/// Where placement puts the partitions on these members; nowhere where there are none.
+/// Places each partition on `members`. Every replica list is empty if there are no members.
 fn replicas(
     partitions: PartitionCount,
     factor: ReplicationFactor,
     members: &[MemberId],
     zones: &BTreeMap<NodeId, Zone>,
 ) -> Vec<Vec<MemberId>> {
-    // One incarnation of a node is a member at a time; were there two, the later one is the one that can be reached.
+    // Only one incarnation of a node is a member at a time. If there were two, the later one would
+    // be the reachable one.
     let by_name: BTreeMap<NodeId, MemberId> = members.iter().map(|member| (member.node, *member)).collect();
     if by_name.is_empty() {
         return partitions.ids().map(|_| Vec::new()).collect();
@@ -304,13 +310,15 @@ fn replicas(
     partitions.ids().map(of).collect()
 }
 
-/// Everybody who is not to leave.
+/// Returns the members that are not leaving.
 fn staying(members: &Members) -> Vec<MemberId> {
     let staying = members.iter().filter(|(_, role)| **role != NodeRole::Leaving);
     staying.map(|(member, _)| *member).collect()
 }
 
-/// Who has copies, also without votes: everybody of the region's group, and drained nodes of what they would have if they were active.
+/// Returns, per partition, the members that hold a replica even without a vote. In the region group
+/// these are all remaining members. Elsewhere they are the drained nodes that would hold the
+/// partition if they were active.
 fn learners(
     partitions: PartitionCount,
     factor: ReplicationFactor,
@@ -330,7 +338,8 @@ fn learners(
     learners
 }
 
-/// Who is to be placed, and who fills up what the factor needs beyond them.
+/// Returns the members to use for placement, and the drained members needed in addition to reach
+/// the replication factor.
 fn placed(members: &Members, factor: usize) -> (Vec<MemberId>, Vec<MemberId>) {
     let with = |wanted: NodeRole| {
         let found = members.iter().filter(move |(_, role)| **role == wanted);
@@ -338,36 +347,34 @@ fn placed(members: &Members, factor: usize) -> (Vec<MemberId>, Vec<MemberId>) {
     };
     let (mut active, mut drained) = (with(NodeRole::Active), with(NodeRole::Drained));
     if active.is_empty() {
-        // Somebody must.
+        // Partitions must be placed somewhere, so fall back to the drained nodes.
         active = std::mem::take(&mut drained);
     }
     drained.truncate(factor.saturating_sub(active.len()));
     (active, drained)
 }
 
-/// A group as it is.
+/// The current membership of a group.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct GroupMembers {
-    /// Which partition's.
     pub partition: PartitionId,
-    /// Who votes.
     pub voters: Voters,
-    /// All members, voters and those who learn; with the roles of nodes in the group of the region.
+    /// All voters and learners. The roles are only meaningful in the region group.
     pub nodes: Members,
 }
 
-/// What the leader of a group does next.
+/// The next membership action for a group's leader.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum MembershipStep {
-    /// Nothing: the group is as it should be, as long as this node leads it.
+    /// No action is needed while this node leads the group.
     None,
-    /// Let these learn.
+    /// Add these members as learners.
     Learn(BTreeSet<MemberId>),
-    /// Wait until these have learned what there is.
+    /// Wait for these learners to catch up.
     WaitFor(BTreeSet<MemberId>),
-    /// These are to vote from now on, and no others.
+    /// Replace the voters with these members.
     Vote(BTreeSet<MemberId>),
-    /// These do not belong to the group any more.
+    /// Remove these members from the group.
     Forget(BTreeSet<MemberId>),
 }
 

@@ -1,4 +1,4 @@
-//! Plans for nodes that come and go, and the steps by which groups get there.
+//! Tests membership plans and the steps that move a Raft group to its planned membership.
 
 use super::*;
 use crate::model::ids::Incarnation;
@@ -50,8 +50,8 @@ fn apply(group: &mut GroupMembers, step: &MembershipStep) {
     }
 }
 
-/// Leads the group to where it should be; who leads is handed over when nothing else is to be done. The fewest voters
-/// that it has had meanwhile.
+/// Applies steps until `group` satisfies `plan`, transferring leadership when no other step is
+/// possible. Returns the minimum number of voters during the change.
 fn settle(plan: &Plan, group: &mut GroupMembers) -> usize {
     let mut leader = *group.voters.latest().first().unwrap();
     let mut fewest = usize::MAX;
@@ -113,12 +113,12 @@ fn nodes_beyond_the_factor_have_copies_only_where_they_are_placed() {
     for partition in 0..COUNT {
         let mut group = group(partition, &["a", "b", "c"]);
         assert_eq!(settle(&plan, &mut group), 3);
-        // The group of the region has all of its nodes.
+        // The region group includes every node.
         let copies = if group.partition == REGION_GROUP { 4 } else { 3 };
         assert_eq!(group.nodes.len(), copies);
         votes += usize::from(group.voters.contains(member("d")));
     }
-    // Three quarters of 16, more or less.
+    // Roughly three quarters of the 16 partitions.
     assert!((6..COUNT.into()).contains(&votes), "{votes}");
 }
 
@@ -143,14 +143,14 @@ fn a_drained_node_leads_nothing_and_votes_where_it_is_needed() {
         let mut group = group(partition, &["a", "b", "c"]);
         settle(&plan_of_four, &mut group);
         assert!(!group.voters.contains(member("b")));
-        // What it would have if it were active, so that it need not get that again.
+        // A drained node keeps the replicas it would have when active, to avoid copying them again.
         let has_copy = group.nodes.contains_key(&member("b"));
         let is_placed = before.order(group.partition).contains(&member("b"));
         assert_eq!(has_copy, is_placed || group.partition == REGION_GROUP);
         kept += usize::from(has_copy);
     }
     assert!((6..COUNT.into()).contains(&kept), "{kept}");
-    // The last ones lead all the same.
+    // If all nodes are drained, they still lead.
     let all = members(&[("a", NodeRole::Drained), ("b", NodeRole::Drained)]);
     assert_eq!(plan(&all, 3).order(PartitionId(0)).len(), 2);
 }
@@ -168,7 +168,7 @@ fn a_partition_moves_from_node_to_node_without_a_copy_less() {
         assert_eq!(settle(&after, &mut group), 3);
         moved += usize::from(after.copies(partition) != copies);
     }
-    // Three fifths of 16, more or less; the others stay as they were.
+    // Roughly three fifths of the 16 partitions move.
     assert!((4..COUNT.into()).contains(&moved), "{moved}");
 }
 

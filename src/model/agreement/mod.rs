@@ -1,19 +1,22 @@
-//! Agreement inside a region of several nodes: the decisions around openraft that it leaves to us (decision 0018).
+//! Consensus within a multi-node region: the logic that openraft leaves to the application
+//! (decision 0018).
 //!
-//! `region` gives it the time, the disk and the other nodes. Time is an argument ([`Tick`](crate::model::tick::Tick) for durations,
-//! [`WallTime`](crate::model::hlc::WallTime) for stamps), nothing is random, and what must be durable first is said by
-//! the function that returns it.
+//! The `region` module supplies time, storage and networking. The code here is deterministic and
+//! takes time as an argument: [`Tick`](crate::model::tick::Tick) for durations and
+//! [`WallTime`](crate::model::hlc::WallTime) for timestamps. Each function that returns state to
+//! persist documents when it must be durable.
 //!
-//! - [`factor`], [`placement`]: how many nodes hold a partition, which ones, and who should lead it.
-//! - [`member`], [`voters`]: who takes part, who leads since when, and what a majority is.
-//! - [`membership`]: which nodes a region has, and how its groups come to have the members that they should.
-//! - [`bootstrap`]: how the nodes of a region come to be its members.
-//! - [`liveness`], [`candidacy`]: whose silence ends a leadership, and who stands for election when.
-//! - [`votes`]: what a voter promises a leader, and what a leader may conclude from it.
-//! - [`closed_timestamp`]: stamps that no later leader gives.
-//! - [`proposals`]: what became of a proposal that nobody answered.
-//! - [`recovery`]: how a restarted node rejoins a group, given that its disk may have been rolled back.
-//! - [`homes`]: writes under way that rely on the region being a home.
+//! - [`factor`], [`placement`]: replication factor, replica placement and preferred leaders.
+//! - [`member`], [`voters`]: member IDs, leadership epochs and quorums.
+//! - [`membership`]: the nodes of a region, and membership changes in its groups.
+//! - [`bootstrap`]: initial formation of a region.
+//! - [`liveness`], [`candidacy`]: failure detection and election timing.
+//! - [`votes`]: leader leases.
+//! - [`closed_timestamp`]: lower bounds on the timestamps of future leaders.
+//! - [`proposals`]: resolution of proposals with an unknown outcome.
+//! - [`recovery`]: how a restarted node rejoins a group, given that its disk may have been rolled
+//!   back.
+//! - [`homes`]: in-flight writes that require this region to be the home region.
 
 pub mod bootstrap;
 mod bootstrap_error;

@@ -1,17 +1,22 @@
-//! Which nodes of a region hold a partition, and which of them should lead it. Every node computes the same from the
-//! names of the nodes, their zones and the replication factor. Fixed for ever: the golden tests pin it.
+//! Assigns the replicas and the preferred leader of each partition. Every node computes the same
+//! result from the node names, their zones and the replication factor. The algorithm must never
+//! change, and golden tests pin it.
 //!
-//! **Replicas** are found by rendezvous hashing (highest random weight, Thaler and Ravishankar 1998) with one step per
-//! zone: the heaviest node of each zone first, then the second of each, until there are enough. So zones hold numbers of
-//! replicas that differ by at most one, as far as they have nodes. Exactly those partitions move that gain or lose a node:
-//! with a node added, the replicas of a partition either stay as they are, or the new node takes the place of one of
-//! them. Moving a replica means copying it, so that counts for more than an even spread, which is that of a random choice:
-//! over 64 partitions a node holds up to 1.3 times its share where there are 5, 1.6 times where there are 9; over 1024
-//! partitions 1.15 times where there are 9, 1.4 times where there are 32.
+//! **Replicas** are chosen by zone-aware rendezvous hashing (highest random weight, Thaler and
+//! Ravishankar 1998): first the highest-weight node of each zone, then the second of each zone,
+//! until there are enough. Replica counts per zone therefore differ by at most one, provided that
+//! the zones have enough nodes.
 //!
-//! **Leaders** cost no copying, so they are spread by rule: the heaviest replica leads unless it leads its share already
-//! (rendezvous hashing with bounded loads, after Mirrokni, Thorup and Zadimoghaddam 2018). The price is that with a node added
-//! or removed some partitions change their preferred leader that keep their replicas.
+//! Data movement is minimal. When a node is added, a partition either keeps its replicas or moves
+//! one to the new node. Moving a replica requires copying it, so this takes priority over balance,
+//! which matches that of random assignment. With 64 partitions, a node holds up to 1.3 times its
+//! fair share among 5 nodes and 1.6 times among 9. With 1024 partitions, the figures are 1.15 among
+//! 9 nodes and 1.4 among 32.
+//!
+//! **Leaders** move without copying data, so they are balanced explicitly. The highest-weight
+//! replica leads unless it already leads its share (rendezvous hashing with bounded loads, after
+//! Mirrokni, Thorup and Zadimoghaddam 2018). As a result, adding or removing a node can change the
+//! preferred leader of partitions whose replicas do not move.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -19,19 +24,19 @@ use std::collections::BTreeMap;
 use crate::model::agreement::factor::ReplicationFactor;
 use crate::model::ids::{NodeId, PartitionCount, PartitionId, Zone};
 
-/// Keeps these hashes apart from every other use of BLAKE3.
+/// BLAKE3 domain separation context for placement weights.
 const CONTEXT: &str = "atoll 2026 replica placement v1";
 
-/// Share of the leaders that a node may have, in percent of the mean: more evenly costs more changes of leaders when a
-/// node comes or goes.
+/// Maximum number of partitions that a node leads, as a percentage of the mean. A tighter bound
+/// causes more leader changes when a node joins or leaves.
 const LEADERS_PERCENT_MAX: usize = 110;
 
-/// A node as placement sees it.
+/// A node as input to placement.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct PlacementNode {
-    /// Its name, unique in the region.
+    /// Node name, unique within the region.
     pub id: NodeId,
-    /// What it fails together with. A node without one is taken for a zone of its own.
+    /// The node's failure domain. A node without a zone is treated as a separate zone.
     pub zone: Option<Zone>,
 }
 
@@ -41,17 +46,18 @@ pub struct Placement {
     replicas: Vec<Vec<NodeId>>,
 }
 
-/// A node's place among all for one partition.
+/// A node and its rendezvous weight for one partition.
 struct Ranked {
     node: PlacementNode,
     weight: u64,
 }
 
 impl Placement {
-    /// Places the partitions on nodes with different names, of which there are at least as many as the factor.
+    /// Places the partitions on `nodes`.
     ///
     /// # Panics
-    /// When that does not hold; the configuration was checked.
+    /// Panics if node names are not unique or there are fewer nodes than `factor`. Configuration
+    /// validation rules out both.
     #[must_use]
     pub fn new(partitions: PartitionCount, factor: ReplicationFactor, nodes: &[PlacementNode]) -> Self {
         assert!(
@@ -71,18 +77,19 @@ impl Placement {
         }
     }
 
-    /// The nodes that hold a partition, in the order in which they should lead it: who comes first does, and the next
-    /// one does while those before are gone.
+    /// Returns the nodes that hold a partition, in leader preference order. The first available
+    /// node should lead.
     ///
     /// # Panics
-    /// When there is no such partition.
+    /// Panics if the partition does not exist.
     #[must_use]
     pub fn replicas(&self, partition: PartitionId) -> &[NodeId] {
         &self.replicas[usize::from(partition.0)]
     }
 }
 
-/// The heaviest of each zone, then the second of each, and so on until there are enough; heaviest first.
+/// Selects `count` nodes: the highest-weight node of each zone, then the second of each zone, and
+/// so on. The result is sorted by descending weight.
 fn choose(partition: PartitionId, count: usize, nodes: &[PlacementNode]) -> Vec<NodeId> {
     let mut ranked: Vec<Ranked> = nodes
         .iter()
@@ -108,10 +115,10 @@ fn choose(partition: PartitionId, count: usize, nodes: &[PlacementNode]) -> Vec<
     places.iter().map(|(_, place)| ranked[*place].node.id).collect()
 }
 
-/// Puts the one that leads to the front.
+/// Selects the preferred leader and moves it to the front of `replicas`.
 fn lead(replicas: &mut [NodeId], leaders: &mut BTreeMap<NodeId, usize>, leaders_max: usize) {
-    // `<`: it will have one more. Where all have their share, which small zones can cause, the least loaded leads, and of
-    // those the heaviest.
+    // `<`: the node is about to lead one more partition. If every replica is at its limit, which
+    // small zones can cause, pick the least loaded one and break ties by weight.
     let leader = replicas
         .iter()
         .position(|node| leaders[node] < leaders_max)
@@ -121,12 +128,13 @@ fn lead(replicas: &mut [NodeId], leaders: &mut BTreeMap<NodeId, usize>, leaders_
     *leaders.entry(replicas[0]).or_default() += 1;
 }
 
-/// How many partitions a node may lead: [`LEADERS_PERCENT_MAX`] of the mean, rounded up.
+/// Returns the maximum number of partitions that a node leads: [`LEADERS_PERCENT_MAX`] of the mean,
+/// rounded up.
 fn leaders_max(partitions: usize, nodes: usize) -> usize {
     (partitions * LEADERS_PERCENT_MAX).div_ceil(nodes * 100)
 }
 
-/// How much a partition wants to be on a node.
+/// Returns the rendezvous hash weight of a node for a partition.
 fn weight(partition: PartitionId, node: NodeId) -> u64 {
     let mut hasher = blake3::Hasher::new_derive_key(CONTEXT);
     hasher.update(&partition.0.to_le_bytes());

@@ -1,4 +1,5 @@
-//! Places that never change, and what holds of all of them: enough replicas, spread zones, few moves, even loads.
+//! Golden and property tests for placement: replica count, zone spread, minimal movement and load
+//! balance.
 
 use std::collections::BTreeSet;
 
@@ -21,7 +22,7 @@ fn node(name: &str, zone: Option<&str>) -> PlacementNode {
     }
 }
 
-/// Nodes of no zone, numbered from 1.
+/// Returns nodes without a zone, numbered from 1.
 fn numbered(prefix: &str, count: usize) -> Vec<PlacementNode> {
     (1..=count)
         .map(|number| node(&format!("{prefix}-{number}"), None))
@@ -36,7 +37,7 @@ fn set(placement: &Placement, partition: PartitionId) -> BTreeSet<NodeId> {
     placement.replicas(partition).iter().copied().collect()
 }
 
-/// How many partitions each node holds, and how many it should lead.
+/// Returns, for each node, its number of replicas and of preferred leaderships.
 fn loads(count: u32, placement: &Placement, nodes: &[PlacementNode]) -> Vec<(usize, usize)> {
     let ids: Vec<PartitionId> = partitions(count).ids().collect();
     let of = |node: &PlacementNode| {
@@ -47,7 +48,7 @@ fn loads(count: u32, placement: &Placement, nodes: &[PlacementNode]) -> Vec<(usi
     nodes.iter().map(of).collect()
 }
 
-/// A region with nodes of any names in any zones, some in none, and how many replicas.
+/// Generates nodes with arbitrary names and optional zones, and a valid replication factor.
 fn regions() -> impl Strategy<Value = (Vec<PlacementNode>, i64)> {
     let zone = prop_oneof![Just(None), "[a-d]".prop_map(Some)];
     let nodes = prop::collection::btree_map("[a-z0-9]{1,6}", zone, 1..12);
@@ -61,7 +62,7 @@ fn regions() -> impl Strategy<Value = (Vec<PlacementNode>, i64)> {
     })
 }
 
-/// How many of those nodes are in each zone; nodes without one are apart.
+/// Counts the nodes of `of` in each zone. Ignores nodes without a zone.
 fn by_zone(nodes: &[PlacementNode], of: &BTreeSet<NodeId>) -> BTreeMap<Zone, usize> {
     let mut counts: BTreeMap<Zone, usize> = BTreeMap::new();
     for node in nodes {
@@ -134,7 +135,8 @@ fn three_nodes_lead_evenly() {
     }
 }
 
-/// In percent of the mean. What is held is as even as a random choice; what is led is bounded while there is room.
+/// Limits are percentages of the mean. Replicas are as balanced as a random assignment, while
+/// leaderships are capped as long as another replica has capacity.
 #[test]
 fn loads_are_even() {
     for (count, nodes_count, held_max, led_max) in [
@@ -180,8 +182,8 @@ fn leaders_of_a_node_that_is_gone_are_taken_over_by_both_others() {
     );
 }
 
-/// Leaders may change where replicas stay, but seldom: of 64 partitions on 3 to 9 nodes one in 20, beside those that
-/// the new node takes.
+/// Adding a node can move leadership between existing nodes. With 64 partitions on 3 to 9 nodes,
+/// this affects at most one partition in 20.
 #[test]
 fn few_leaders_change_without_need() {
     let (mut changed, mut all) = (0, 0);
@@ -197,7 +199,7 @@ fn few_leaders_change_without_need() {
     assert!(changed * 20 <= all, "{changed} of {all}");
 }
 
-/// About `factor / nodes` of the partitions gain a replica on a node that is new.
+/// About `factor / nodes` of the partitions gain a replica on the new node.
 #[test]
 fn a_new_node_takes_its_share() {
     for count in [3, 5, 9] {
@@ -238,7 +240,8 @@ proptest! {
             for (zone, count) in &counts {
                 prop_assert!(*count + 1 >= most || *count == sizes[zone], "{counts:?} of {sizes:?}");
             }
-            // Nodes of no zone are zones of one: left out only while every zone has one at most.
+            // A node without a zone counts as its own zone, so it is skipped only if no zone has
+            // more than one replica.
             let apart = |node: &&PlacementNode| node.zone.is_none();
             let left_out = nodes.iter().filter(apart).any(|node| !placement.replicas(id).contains(&node.id));
             prop_assert!(!left_out || most <= 1);

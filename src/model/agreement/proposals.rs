@@ -1,31 +1,34 @@
-//! What became of a proposal that was not answered. The log decides, not the one who proposed.
+//! Resolves the outcome of a proposal that received no response. The Raft log is authoritative, not
+//! the proposer.
 //!
-//! Entries name the epoch in which they were made. Where the log holds one under another epoch, its leader had lost the
-//! group meanwhile and got it again, and what the entry says rests on old state: it takes no effect, on any node
-//! ([`takes_effect`]). So a proposal can take effect only under a log id of its own epoch; those come before all of later
-//! epochs; and what was not applied when the first entry of a later epoch is, never will be.
+//! Each entry records the epoch in which it was proposed. If it is logged under a different epoch,
+//! its leader lost and regained leadership in between. The entry is then based on stale state, and
+//! every node ignores it ([`takes_effect`]). A proposal can therefore only take effect under a log
+//! ID of its own epoch, and those IDs precede all IDs of later epochs. A proposal that is still
+//! unapplied when the first entry of a later epoch is applied will never be applied.
 //!
-//! One proposal is in flight for each partition, so at most one is open.
+//! Each partition has at most one proposal in flight, so at most one is unresolved.
 
 use crate::model::agreement::member::Epoch;
 
-/// Numbers the proposals of one boot of a process in one partition.
+/// Sequence number of a proposal, unique within one partition and one run of the process.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct ProposalId(pub u64);
 
-/// What became of a proposal.
+/// The final outcome of a proposal.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Resolution {
     Made,
     NeverMade,
 }
 
-/// Whether an entry takes effect: it was made in the epoch under which the log holds it.
+/// Returns whether an entry takes effect, which requires that it was proposed and logged in the
+/// same epoch.
 pub fn takes_effect(made_in: Epoch, logged_in: Epoch) -> bool {
     made_in == logged_in
 }
 
-/// The proposal of one partition that is still open, and what whoever has proposed it keeps with it.
+/// The unresolved proposal of a partition, if any, with the proposer's associated state.
 #[derive(Debug)]
 pub struct OpenProposal<T>(Option<(ProposalId, Epoch, T)>);
 
@@ -36,10 +39,11 @@ impl<T> Default for OpenProposal<T> {
 }
 
 impl<T> OpenProposal<T> {
-    /// A proposal is handed to openraft.
+    /// Records that a proposal was submitted to openraft.
     ///
     /// # Panics
-    /// When one is open: what the next one says would rest on an unknown state.
+    /// Panics if another proposal is unresolved, because the new proposal would be based on unknown
+    /// state.
     pub fn proposed(&mut self, id: ProposalId, epoch: Epoch, kept: T) {
         assert!(
             self.0.is_none(),
@@ -48,7 +52,7 @@ impl<T> OpenProposal<T> {
         self.0 = Some((id, epoch, kept));
     }
 
-    /// What is kept with the one that is open.
+    /// Returns the state associated with the unresolved proposal.
     pub fn open(&mut self) -> Option<&mut T> {
         self.0.as_mut().map(|(.., kept)| kept)
     }
@@ -57,13 +61,14 @@ impl<T> OpenProposal<T> {
         self.0.is_some()
     }
 
-    /// An entry was applied that the log holds under that epoch, be it empty or a change of membership. `made` is this
-    /// node's proposal in it, if it is one and took effect.
+    /// Handles an applied entry that was logged in epoch `logged_in`, including blank and
+    /// membership entries. `made` identifies this node's proposal if the entry contains one and it
+    /// took effect. Returns the proposal's state and outcome once it is resolved.
     pub fn applied(&mut self, logged_in: Epoch, made: Option<ProposalId>) -> Option<(T, Resolution)> {
         let (id, epoch, _) = self.0.as_ref()?;
         let resolution = if made == Some(*id) {
             Resolution::Made
-        // `>`: under its own epoch it may still come.
+        // `>`: the proposal can still be applied later in its own epoch.
         } else if logged_in > *epoch {
             Resolution::NeverMade
         } else {
@@ -72,9 +77,12 @@ impl<T> OpenProposal<T> {
         self.0.take().map(|(.., kept)| (kept, resolution))
     }
 
-    /// Nobody waits for the log any more: it will never be made, or nobody here can tell. So it is when the entry with which this process
-    /// begins a leadership was applied: what it has handed to openraft before, in an earlier run of the group, stands before that or
-    /// nowhere.
+    /// Stops waiting for the proposal, because it will never be applied or this node cannot
+    /// determine the outcome.
+    ///
+    /// This is the case once the first entry of this process's new leadership is applied. Any
+    /// proposal submitted during an earlier run of the group either precedes that entry or is not
+    /// in the log.
     pub fn close(&mut self) -> Option<T> {
         self.0.take().map(|(.., kept)| kept)
     }

@@ -1,4 +1,4 @@
-//! Proposals under leaders that come and go: what is said of them is what the log says in the end.
+//! Tests that the reported outcome of a proposal matches the final log across leader changes.
 
 use proptest::prelude::*;
 
@@ -54,26 +54,26 @@ fn a_second_proposal_waits_for_the_first() {
     proposed(5).proposed(ProposalId(2), epoch(5), ID);
 }
 
-/// What becomes of the proposal of a leadership.
+/// Outcome of a leader's proposal.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Fate {
-    /// It never gets to the log.
+    /// Never appended to the log.
     Lost,
-    /// It gets there, and stays.
+    /// Appended and committed.
     Kept,
-    /// It gets there, and the next leader does not have it.
+    /// Appended, but missing from the next leader's log.
     Overwritten,
-    /// Its leader loses the group and gets it again before the proposal gets to the log.
+    /// Appended only after the proposer has lost and regained leadership.
     Late,
 }
 
-/// A rule that is not kept.
+/// A deliberate violation of one protocol rule.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Break {
     Nothing,
-    /// Any other entry resolves a proposal, also one of its own epoch.
+    /// Any other entry resolves a proposal, even an entry from the same epoch.
     OwnEpochResolves,
-    /// An entry takes effect whatever epoch it was made in.
+    /// An entry takes effect regardless of the epoch in which it was proposed.
     StaleEntriesCount,
 }
 
@@ -84,7 +84,7 @@ struct Entry {
     id: Option<ProposalId>,
 }
 
-/// The log in the end, after leaderships that each begin with a barrier, tell others' entries, and propose once.
+/// Builds the final log. Each epoch has a barrier, optionally an unrelated entry, and one proposal.
 fn log(fates: &[(Fate, bool)]) -> Vec<Entry> {
     let entry = |logged: u64, made: u64, id| Entry {
         logged_in: epoch(logged),
@@ -113,7 +113,7 @@ fn log(fates: &[(Fate, bool)]) -> Vec<Entry> {
     log
 }
 
-/// Of how many proposals the tracker says something else than what the entries in the log did.
+/// Counts the proposals whose reported resolution differs from their effect in the log.
 fn differences(fates: &[(Fate, bool)], broken: Break) -> usize {
     let log = log(fates);
     let has_effect =
@@ -121,7 +121,7 @@ fn differences(fates: &[(Fate, bool)], broken: Break) -> usize {
     let mut differences = 0;
     for turn in 1..=u64::try_from(fates.len()).unwrap() {
         let (id, mut open) = (ProposalId(turn), OpenProposal::default());
-        // It was proposed when the barrier of its leadership was applied.
+        // The leader proposes right after applying its barrier.
         open.proposed(id, epoch(turn), id);
         let barrier = log
             .iter()
@@ -170,7 +170,7 @@ fn rules_that_are_broken_are_found() {
 #[test]
 fn the_beginning_of_a_leadership_closes_what_an_earlier_life_of_the_group_was_given() {
     let mut open = proposed(3);
-    // Under its own leadership it may still come.
+    // The proposal can still be applied within its own epoch.
     assert_eq!(open.applied(epoch(3), None), None);
     assert_eq!(open.close(), Some(ID));
     assert_eq!((open.close(), open.is_open()), (None, false));

@@ -1,14 +1,14 @@
-//! No lease outlives an election and no commit breaks a clock promise, whatever clocks, network and crashes do; and the
-//! simulation that says so finds each rule that is broken.
+//! Checks that no lease outlives an election and no commit violates a closed timestamp under clock
+//! faults, network faults and crashes. Also checks that the simulation detects each injected bug.
 
 use proptest::prelude::*;
 
 use super::cluster_test::{Break, Violation, World};
 use crate::model::hlc::Hlc;
 
-/// In simulated milliseconds.
+/// Duration of a run, in simulated milliseconds.
 const RUN_MS: u64 = 20_000;
-/// With which broken rules are looked for; most are found by one of the first fifty.
+/// Maximum number of seeds tried per injected bug. Most bugs are detected within the first 50.
 const SEEDS: u64 = 400;
 
 fn run(seed: u64, nodes: usize, broken: Break) -> World {
@@ -17,7 +17,7 @@ fn run(seed: u64, nodes: usize, broken: Break) -> World {
     world
 }
 
-/// Asserts that one of the seeds finds the broken rule by that violation.
+/// Asserts that `broken` causes `violation` for at least one seed.
 fn finds(broken: Break, violation: Violation) {
     let finds = |seed: &u64| {
         let nodes = if seed.is_multiple_of(2) { 3 } else { 5 };
@@ -69,7 +69,7 @@ fn each_rule_that_is_broken_is_found() {
     for broken in [
         Break::FloorForgotten,
         Break::FloorNotDurable,
-        // What decision 0018 said at first: each node minds its own floor only.
+        // The original design in decision 0018, in which each node considered only its local floor.
         Break::FloorNotTold,
         Break::FloorNotAdopted,
         Break::PromiseAlone,

@@ -1,11 +1,11 @@
-//! Who votes in a group, and what a majority of them has reached.
+//! Voter sets and quorum calculations.
 
 use std::collections::BTreeSet;
 
 use crate::model::agreement::member::MemberId;
 
-/// The voters of a group: one set, or two while the membership changes (joint consensus, Ongaro and Ousterhout 2014),
-/// each of which must agree. Learners are not among them.
+/// The voters of a group, excluding learners. During a membership change there are two sets, and a
+/// quorum needs a majority of each (joint consensus, Ongaro and Ousterhout 2014).
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Voters {
     current: BTreeSet<MemberId>,
@@ -13,10 +13,10 @@ pub struct Voters {
 }
 
 impl Voters {
-    /// One set.
+    /// Creates a configuration with a single voter set.
     ///
     /// # Panics
-    /// When it is empty: no group is.
+    /// Panics if `members` is empty.
     #[must_use]
     pub fn new(members: BTreeSet<MemberId>) -> Self {
         assert!(!members.is_empty(), "a group has voters");
@@ -26,10 +26,10 @@ impl Voters {
         }
     }
 
-    /// Both sets of a change.
+    /// Creates a joint configuration for a membership change.
     ///
     /// # Panics
-    /// When one is empty.
+    /// Panics if either set is empty.
     #[must_use]
     pub fn joint(current: BTreeSet<MemberId>, next: BTreeSet<MemberId>) -> Self {
         assert!(!next.is_empty(), "a group has voters");
@@ -45,52 +45,56 @@ impl Voters {
         self.next.is_some()
     }
 
-    /// Who votes when the change under way is finished.
+    /// Returns the voter set that applies once any pending membership change completes.
     #[must_use]
     pub fn latest(&self) -> &BTreeSet<MemberId> {
         self.next.as_ref().unwrap_or(&self.current)
     }
 
-    /// Whether a member votes.
+    /// Returns whether `member` is in either voter set.
     #[must_use]
     pub fn contains(&self, member: MemberId) -> bool {
         self.current.contains(&member) || self.latest().contains(&member)
     }
 
-    /// These voters and others, each of which must agree: while the former are replaced by the latter.
+    /// Returns the joint configuration for replacing the current voters with `next`.
     #[must_use]
     pub fn and(&self, next: &BTreeSet<MemberId>) -> Self {
         Self::joint(self.current.clone(), next.clone())
     }
 
-    /// Whom a leader needs to agree on an entry: with the first few voters of `order`, which names those that can be reached, it is a
-    /// majority. None while voters are replaced, or where too few can be reached: then everybody is needed.
+    /// Returns the first voters in `order` that form a quorum together with `leader`. `order` lists
+    /// the reachable members.
+    ///
+    /// Returns `None` during joint consensus, if the leader is not a voter, or if too few voters
+    /// are reachable. Entries must then be sent to all members.
     #[must_use]
     pub fn needed(&self, leader: MemberId, mut order: Vec<MemberId>) -> Option<Vec<MemberId>> {
         if self.is_joint() || !self.contains(leader) {
             return None;
         }
-        // Of 3 voters one beside the leader, of 4 two.
+        // The leader needs one follower with 3 voters, and two with 4.
         let others = self.current.len() / 2;
         order.retain(|other| *other != leader && self.contains(*other));
         order.truncate(others);
         (order.len() == others).then_some(order)
     }
 
-    /// Whether the others can elect a leader and agree without a member, where only those count that are fit. The only voter and one of two are
-    /// always needed.
+    /// Returns whether the healthy voters form a quorum without `member`. A group with one or two
+    /// voters cannot spare a voter.
     #[must_use]
     pub fn can_spare(&self, member: MemberId, is_fit: impl Fn(MemberId) -> bool) -> bool {
         self.reached_by_majority(|voter| voter != member && is_fit(voter))
     }
 
-    /// The greatest value that a majority of each set has reached; with `bool`, whether a majority agrees.
+    /// Returns the highest value that a majority of each voter set has reached. For `bool`, this is
+    /// whether a quorum returns `true`.
     #[must_use]
     pub fn reached_by_majority<T: Ord + Copy>(&self, value: impl Fn(MemberId) -> T) -> T {
         let reached = |members: &BTreeSet<MemberId>| {
             let mut values: Vec<T> = members.iter().map(|member| value(*member)).collect();
             values.sort_unstable();
-            // Of 3 the middle one, of 4 the second smallest: so many and those above are a majority.
+            // The lower median: this value and the values above it form a majority.
             values[(values.len() - 1) / 2]
         };
         let current = reached(&self.current);
@@ -139,13 +143,14 @@ mod tests {
         let three = Voters::new(members(1..=3));
         assert_eq!(needed(&three, 1, &[1, 3, 2]), [3]);
         assert_eq!(needed(&three, 3, &[1, 2]), [1]);
-        // 6 has no vote.
+        // Member 6 is not a voter.
         assert_eq!(needed(&three, 1, &[6, 2]), [2]);
         assert_eq!(needed(&Voters::new(members(1..=4)), 1, &[2, 3, 4]), [2, 3]);
         assert_eq!(needed(&Voters::new(members(1..=5)), 1, &[5, 4, 3, 2]), [4, 5]);
         assert_eq!(needed(&Voters::new(members(1..=2)), 1, &[2]), [2]);
         assert!(needed(&Voters::new(members(1..=1)), 1, &[]).is_empty());
-        // Too few are reached, the leader has no vote, voters are being replaced.
+        // All members are needed if too few are reachable, if the leader is not a voter, or during
+        // joint consensus.
         let all: Vec<u32> = (1..=6).collect();
         assert_eq!(needed(&Voters::new(members(1..=5)), 1, &[2]), all);
         assert_eq!(needed(&three, 4, &[1, 2, 3]), all);
@@ -166,7 +171,7 @@ mod tests {
         }
         assert!(!can_spare(&Voters::new(members(1..=3)), 2));
         assert!(can_spare(&Voters::new(members(1..=5)), 2));
-        // Both sets must be able to do without it.
+        // Both sets must have a majority without the member.
         assert!(!can_spare(&Voters::joint(members(1..=1), members(1..=3)), none));
     }
 

@@ -1,15 +1,17 @@
-//! What a voter promises to leaders, by its own monotonic clock: leases in the sense of Gray and Cheriton (1989), one
-//! for each pair of nodes, renewed by heartbeats. And what a leader may conclude from that.
+//! Leader leases (Gray and Cheriton 1989). There is one lease per pair of nodes, measured on the
+//! voter's monotonic clock and renewed by heartbeats.
 //!
-//! A voter that acknowledges a heartbeat votes for nobody but its sender in the groups that the sender leads, for
-//! [`VOTE_PROMISE_MS`]. Three things make that a promise:
+//! After acknowledging a heartbeat, a voter does not vote for any other node in the sender's groups
+//! for [`VOTE_PROMISE_MS`]. Three rules make this safe:
 //!
-//! - It excepts the groups in which the voter has voted for, or heard of, a later leader: an old leader that is only slow
-//!   must not collect a lease beside its successor.
-//! - A vote that is being stored counts as given: between the check and the answer no promise is made in that group.
-//! - It binds the voter's vote for itself, too, and outlives a restart: who has started votes for nobody for as long.
+//! - The lease excludes groups in which the voter has voted for or observed a later leader. A slow
+//!   former leader must not hold a lease at the same time as its successor.
+//! - A vote that is being persisted counts as granted. No conflicting lease is granted in that
+//!   group between the check and the response.
+//! - The lease also prevents the voter from voting for itself, and it survives a restart: a node
+//!   does not vote for one lease period after starting.
 //!
-//! A leader is a voter like the others: it acknowledges its own heartbeats here when it sends them.
+//! The leader is also a voter, and acknowledges its own heartbeats when it sends them.
 
 use std::collections::BTreeMap;
 
@@ -18,49 +20,54 @@ use crate::model::agreement::voters::Voters;
 use crate::model::ids::PartitionId;
 use crate::model::tick::Tick;
 
-/// How long a voter is bound after an acknowledgement and after a start. It bounds from below how soon a dead leader is
-/// replaced.
+/// Time for which a voter withholds its vote after acknowledging a heartbeat and after startup.
+/// This is a lower bound on leader failover time.
 pub const VOTE_PROMISE_MS: u64 = 1000;
 
-/// How long after it was sent an acknowledged heartbeat counts for the leader.
+/// Lease duration on the leader, measured from when the acknowledged heartbeat was sent.
 ///
-/// What counts is when it was sent, since the promise began no earlier. On the leader's clock this is over before [`VOTE_PROMISE_MS`] on any voter's
-/// as long as the rates of two monotonic clocks differ by less than 20 %. A clock that stands still while the machine is suspended breaks that: the
-/// clock behind `now` must count such times (`CLOCK_BOOTTIME`).
+/// The voter's lease cannot start before the send time. The leader's lease therefore expires before
+/// [`VOTE_PROMISE_MS`] has elapsed on any voter, provided that monotonic clock rates differ by less
+/// than 20%. A clock that stops while the machine is suspended breaks this guarantee, so the source
+/// of `now` must include suspended time (`CLOCK_BOOTTIME`).
 pub const LEASE_MS: u64 = 800;
 
-/// Whether the leases of a leader hold, so that it may answer reads without asking anybody. `promised_at` says when the last heartbeat was sent with
-/// which a voter has acknowledged this leadership. To be asked after a read was made, in the term in which it began; if not, the read must be confirmed
-/// in another way.
+/// Returns whether the leader holds a lease from a quorum, which lets it serve reads locally.
+/// `promised_at` returns the send time of the last heartbeat that a voter acknowledged for this
+/// leadership.
+///
+/// Call this after performing the read, in the term in which the read started. If it returns
+/// `false`, the read must be confirmed another way.
 #[must_use]
 pub fn lease_holds(now: Tick, voters: &Voters, promised_at: impl Fn(MemberId) -> Option<Tick>) -> bool {
     let sent_at = voters.reached_by_majority(promised_at);
-    // `<`: the lease does not include its end.
+    // `<`: the end of the lease is exclusive.
     sent_at.is_some_and(|at| now < at.plus_millis(LEASE_MS))
 }
 
-/// The promises of one node in all its groups.
+/// The leases that one node has granted as a voter, across all its groups.
 #[derive(Debug)]
 pub struct VotePromises {
     silent_until: Tick,
     groups: BTreeMap<PartitionId, GroupPromise>,
 }
 
-/// In one group.
+/// A voter's lease state in one group.
 #[derive(Debug, Default)]
 struct GroupPromise {
-    /// The latest epoch that this node has voted in or heard of.
+    /// The latest epoch that this node has voted in or observed.
     latest: Option<Epoch>,
-    /// The latest in which a leader's heartbeat was acknowledged.
+    /// The latest epoch in which this node acknowledged a leader's heartbeat.
     acknowledged: Option<Epoch>,
-    /// To whom a promise was made, and until when it holds.
+    /// The leaseholder and the expiration time of its lease.
     promised: Option<(MemberId, Tick)>,
-    /// The vote that is being stored.
+    /// The vote that is being persisted.
     storing: Option<Epoch>,
 }
 
 impl VotePromises {
-    /// Of a node that has started: it may have promised something before.
+    /// Creates the state at node startup. Voting is blocked for one lease period, because the node
+    /// may have granted a lease before it restarted.
     #[must_use]
     pub fn new(started: Tick) -> Self {
         Self {
@@ -69,26 +76,29 @@ impl VotePromises {
         }
     }
 
-    /// A group starts, or starts again after it has failed, with this vote in the store. A vote that was about to be stored and was lost
-    /// with its write counts no more: else this node would never acknowledge the leader that there is, be it itself. To whom it has
-    /// promised something still counts. Must be told before the first heartbeat is acknowledged.
+    /// Initializes a group from its persisted vote, at startup or when the group restarts after a
+    /// failure. Must be called before the first heartbeat is acknowledged.
+    ///
+    /// A vote whose write was lost is discarded. Otherwise this node would never acknowledge the
+    /// current leader, even if that is the node itself. A granted lease remains in effect.
     pub fn begin(&mut self, group: PartitionId, stored: Option<Epoch>) {
         let group = self.groups.entry(group).or_default();
         group.latest = stored.max(group.acknowledged);
         group.storing = None;
     }
 
-    /// This group has got so far, as a leader's entries show, or a vote that is about to be stored.
+    /// Records that the group has reached `epoch`, as shown by a leader's entries or by a vote that
+    /// is about to be persisted.
     pub fn saw(&mut self, group: PartitionId, epoch: Epoch) {
         let group = self.groups.entry(group).or_default();
         group.latest = group.latest.max(Some(epoch));
     }
 
-    /// A heartbeat of a node that leads these groups in these terms. Returns the groups that the acknowledgement must
-    /// except; in all others the promise holds from now on.
+    /// Acknowledges a heartbeat whose sender leads the given groups in the given terms. Returns the
+    /// groups that the acknowledgment must exclude, and grants a lease in all the others.
     ///
-    /// Do not acknowledge a node that says that it does not hear this one: the promise would bind this node and be of no use
-    /// to the other.
+    /// Do not acknowledge a sender that reports this node as unreachable. The lease would block
+    /// this node's vote without benefiting the sender.
     pub fn acknowledge(
         &mut self,
         now: Tick,
@@ -102,39 +112,44 @@ impl VotePromises {
                 leader: sender,
             });
             let group = self.groups.entry(*id).or_default();
-            // `>`: the vote for the sender itself is no obstacle.
+            // `>`: a vote for the sender itself does not conflict.
             if group.latest.max(group.storing) > epoch {
                 excepted.push(*id);
                 continue;
             }
             group.latest = epoch;
             group.acknowledged = epoch;
-            // A promise to an earlier leader may go: this one could be elected only when that one's lease was over.
+            // Replacing an earlier leader's lease is safe, because the sender could only be elected
+            // after that lease ended.
             group.promised = Some((sender, now.plus_millis(VOTE_PROMISE_MS)));
         }
         excepted
     }
 
-    /// A leader has given up a group and relies on no promise in it any more, as long as it leads in this epoch.
+    /// Releases the lease of a leader that has given up the group and will not rely on the lease
+    /// again in `epoch`.
     pub fn release(&mut self, group: PartitionId, epoch: Epoch) {
         let group = self.groups.entry(group).or_default();
-        // Not what was promised to it in a later leadership, which such a message may have come too late for.
+        // A delayed message must not release a lease that the same leader obtained in a later
+        // epoch.
         if group.latest <= Some(epoch) && group.promised.is_some_and(|(leader, _)| leader == epoch.leader) {
             group.promised = None;
         }
     }
 
-    /// Whether this node may vote so, for another or for itself. If so, the vote is being stored until [`Self::record`]
-    /// says what came of it; to be asked before openraft sees the request.
+    /// Returns whether this node may vote for `candidate`, which can be the node itself. If so, the
+    /// vote is pending until [`Self::record`] reports the outcome. Must be called before the
+    /// request is passed to openraft.
     #[must_use]
     pub fn ask(&mut self, now: Tick, group: PartitionId, candidate: Epoch) -> bool {
         let group = self.groups.entry(group).or_default();
-        // `<`: a promise for a second is over after a second. Leases are shorter by more than the clocks' difference.
+        // `<`: the expiration time is exclusive. The leader's lease is shorter by more than the
+        // clock drift.
         let is_bound = |(leader, until): (MemberId, Tick)| leader != candidate.leader && now < until;
         if now < self.silent_until
             || group.promised.is_some_and(is_bound)
             || group.storing.is_some()
-            // `>`: openraft may repeat a vote that it has given.
+            // `>`: openraft may repeat a vote that it has already granted.
             || group.latest > Some(candidate)
         {
             return false;
@@ -143,7 +158,8 @@ impl VotePromises {
         true
     }
 
-    /// What came of a vote that was asked for: it is durable, or it was refused by openraft. Before its answer is sent.
+    /// Records whether the pending vote was persisted or rejected by openraft. Must be called
+    /// before the response is sent.
     pub fn record(&mut self, group: PartitionId, is_granted: bool) {
         let group = self.groups.entry(group).or_default();
         let vote = group.storing.take();

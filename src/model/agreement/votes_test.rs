@@ -1,4 +1,4 @@
-//! Whom a voter may vote for, by what it has promised before.
+//! Tests how granted leases and earlier votes restrict a voter.
 
 use super::*;
 use crate::model::samples_test::member;
@@ -17,7 +17,7 @@ fn epoch(term: u64, leader: &str) -> Epoch {
     }
 }
 
-/// A voter that has started long ago.
+/// Returns a voter whose startup voting delay has elapsed.
 fn voter() -> VotePromises {
     VotePromises::new(Tick::default())
 }
@@ -64,7 +64,7 @@ fn a_vote_that_was_lost_with_its_write_keeps_nobody_from_leading_on() {
     let mut votes = voter();
     heartbeat(&mut votes, at(0), "a", 5);
     assert!(votes.ask(at(1000), G, epoch(6, "b")));
-    // It is about to be stored when the group fails.
+    // The group fails just before the vote is persisted.
     votes.saw(G, epoch(6, "b"));
     assert_eq!(heartbeat(&mut votes, at(1001), "a", 5), [G]);
     votes.begin(G, Some(epoch(5, "a")));
@@ -139,7 +139,7 @@ fn a_leader_that_gives_up_frees_its_voters_in_that_leadership() {
     let mut votes = voter();
     assert!(heartbeat(&mut votes, at(0), "a", 5).is_empty());
     assert!(!votes.ask(at(1), G, epoch(6, "b")));
-    // Neither the word of another one nor one about another leadership.
+    // A release from another node or for another term has no effect.
     votes.release(G, epoch(5, "c"));
     votes.release(G, epoch(4, "a"));
     assert!(!votes.ask(at(2), G, epoch(6, "b")));

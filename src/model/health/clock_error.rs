@@ -1,24 +1,27 @@
-//! Which time it is, by the clocks of all: each is known by its offset from this process's steady time, which no clock that
-//! is set wrong or mended can move. An estimate: half of the round trip is taken for the way here, so paths that differ by
-//! direction show as half of their difference.
+//! Estimates the cluster's time from the clocks of all nodes.
+//!
+//! Each clock is tracked as an offset from this process's monotonic clock, which wall clock
+//! adjustments cannot affect. One-way latency is assumed to be half the round trip, so asymmetric
+//! paths cause an error of half the asymmetry.
 
 use std::collections::VecDeque;
 
 use crate::model::hlc::WallTime;
 use crate::model::tick::Tick;
 
-/// Heartbeats over which the best one is looked for: 3 s at the default interval.
+/// Number of recent heartbeats from which the best sample is chosen: about 5 s at the default
+/// interval.
 const WINDOW: usize = 16;
 
-/// The offset of one node's clock from this process's steady time.
+/// Samples of the offset between one node's clock and this process's monotonic clock.
 #[derive(Debug, Default)]
 pub struct ClockOffsets {
-    /// In milliseconds, newest last.
+    /// Offset samples, newest last.
     offsets_ms: VecDeque<i64>,
 }
 
 impl ClockOffsets {
-    /// A heartbeat that was sent at `sent_at` has come `now`.
+    /// Records a heartbeat that was sent at `sent_at` and received at `now`.
     pub fn heard(&mut self, sent_at: WallTime, now: Tick, round_trip_ms: u64) {
         let way_ms = i64::try_from(round_trip_ms / 2).unwrap_or(i64::MAX);
         if self.offsets_ms.len() == WINDOW {
@@ -28,24 +31,26 @@ impl ClockOffsets {
             .push_back(clock_offset_ms(sent_at, now).saturating_add(way_ms));
     }
 
-    /// How far the node's clock is ahead of the steady time. Whatever held a heartbeat up makes it look older, so the one
-    /// that looks newest is nearest to the truth (Cristian 1989). None while there were none.
+    /// Returns how far the node's clock is ahead of the monotonic clock, or `None` if there are no
+    /// samples. Delays only reduce a sample, so the largest sample is the most accurate (Cristian
+    /// 1989).
     #[must_use]
     pub fn offset_ms(&self) -> Option<i64> {
         self.offsets_ms.iter().copied().max()
     }
 }
 
-/// How far a clock that shows `time` is ahead of the steady time.
+/// Returns how far the wall clock reading `time` is ahead of the monotonic clock.
 #[must_use]
 pub fn clock_offset_ms(time: WallTime, now: Tick) -> i64 {
     let millis = |micros: u64| i64::try_from(micros / 1000).unwrap_or(i64::MAX);
     millis(time.as_micros()) - millis(now.as_micros())
 }
 
-/// The middle of clocks, which is right as long as most of them are; none if there are none. Of an even number the later
-/// one of the middle two: of two clocks nobody can say which is wrong, but more are late (a machine that slept, a clock
-/// without a battery) than early.
+/// Returns the median clock offset, which is correct if most clocks are, or `None` for empty input.
+///
+/// For an even count, returns the upper median. Either middle clock could be wrong, but clocks are
+/// more often behind than ahead, for example after a suspend or without a battery.
 #[must_use]
 pub fn middle_ms(offsets_ms: impl IntoIterator<Item = i64>) -> Option<i64> {
     let mut offsets: Vec<i64> = offsets_ms.into_iter().collect();

@@ -1,5 +1,7 @@
-//! How long group commits take, from the moment a partition hands its entry over until it hears that it is durable, the
-//! wait for the committer included; and for how long the disk has been at what the committer writes.
+//! Measures group commit latency and detects disk stalls.
+//!
+//! Latency runs from when a partition submits an entry until it is notified that the entry is
+//! durable, including time queued for the committer.
 
 use std::collections::BTreeMap;
 
@@ -7,34 +9,38 @@ use crate::model::ids::PartitionId;
 use crate::model::limits;
 use crate::model::tick::Tick;
 
-/// Seconds over which commits are averaged: a single slow fsync is none, a slow disk shows soon.
+/// Averaging window for commit latency. Long enough to absorb a single slow fsync, and short enough
+/// to detect a slow disk quickly.
 const WINDOW_SECONDS: u64 = 5;
 
-/// What commits of the last seconds took.
+/// A snapshot of recent commit latency.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct CommitDelay {
-    /// On average; 0 when there were none.
+    /// Mean latency, or 0 if there were no recent commits.
     pub mean_ms: u64,
-    /// How long the oldest one waits that is not done, or the disk is at one batch, if that is longer; 0 when there is none.
+    /// Age of the oldest pending commit or of the current batch, whichever is greater. 0 if nothing
+    /// is pending.
     pub oldest_ms: u64,
-    /// For how long the disk has been at the batch that the committer writes; 0 when it writes none.
+    /// Time spent writing the committer's current batch, or 0 if the committer is idle.
     pub batch_ms: u64,
-    /// At how many batches the disk has [hung](Self::hangs) since it was last well for [`limits::DISK_CALM_MS`].
+    /// Number of batches that have [stalled](Self::hangs) since the disk was last healthy for
+    /// [`limits::DISK_CALM_MS`].
     pub hung_batches: u64,
     /// Whether a write failed on unreadable rows within the last [`limits::DISK_CALM_MS`].
     pub is_unreadable: bool,
 }
 
 impl CommitDelay {
-    /// Whether the disk hangs.
+    /// Returns whether the disk is currently stalled on a batch.
     #[must_use]
     pub fn hangs(&self) -> bool {
-        // `>=`: so long is long enough.
+        // `>=`: the threshold is inclusive.
         self.batch_ms >= limits::DISK_HANG_MS
     }
 
-    /// Whether it hangs, or does so again and again: whatever needs it is better led elsewhere. After a single time it is trusted, since an
-    /// election would cost more than is gained.
+    /// Returns whether leadership should move to other nodes because the disk is stalled, has
+    /// stalled repeatedly, or has unreadable rows. A single past stall is tolerated, because an
+    /// election would cost more than it saves.
     #[must_use]
     pub fn is_unreliable(&self) -> bool {
         self.hangs() || self.hung_batches > 1 || self.is_unreadable
@@ -48,15 +54,15 @@ struct Second {
     commits: u64,
 }
 
-/// The commits of a node.
+/// Tracks the commit latency of a node.
 #[derive(Debug, Default)]
 pub struct CommitDelays {
     begun: BTreeMap<PartitionId, Tick>,
-    /// The batch that was being written at the last look, and when it was first seen.
+    /// Number of the batch in progress at the last poll, and when it was first observed.
     batch: Option<(u64, Tick)>,
-    /// The last batch at which the disk hung, and when that was last seen.
+    /// Number of the last stalled batch, and when the stall was last observed.
     hung: Option<(u64, Tick)>,
-    /// See [`CommitDelay::hung_batches`].
+    /// Number of recent stalls, reported as [`CommitDelay::hung_batches`].
     hung_batches: u64,
     /// When a write last failed on unreadable rows.
     unreadable_at: Option<Tick>,
@@ -64,12 +70,12 @@ pub struct CommitDelays {
 }
 
 impl CommitDelays {
-    /// A partition has handed over an entry. It has one at a time.
+    /// Records that a partition submitted an entry. Each partition has at most one entry in flight.
     pub fn begun(&mut self, partition: PartitionId, now: Tick) {
         self.begun.insert(partition, now);
     }
 
-    /// The entry is durable, or has failed.
+    /// Records that the partition's entry became durable or failed.
     pub fn ended(&mut self, partition: PartitionId, now: Tick) {
         let Some(begun) = self.begun.remove(&partition) else {
             return;
@@ -92,18 +98,22 @@ impl CommitDelays {
         self.unreadable_at = Some(now);
     }
 
-    /// This process itself did not run for so long until `now`: the disk is not to blame.
+    /// Discounts a process pause of `pause_ms` that ended at `now`, so that it is not attributed to
+    /// the disk.
     pub fn forgive(&mut self, pause_ms: u64, now: Tick) {
         let batch = self.batch.iter_mut().map(|(_, begun)| begun);
         for begun in self.begun.values_mut().chain(batch) {
             *begun = begun.plus_millis(pause_ms).min(now);
         }
-        // Somebody may have looked since the process runs again.
+        // A poll since the process resumed may have counted the pause as a stall.
         (self.hung, self.hung_batches) = (None, 0);
     }
 
-    /// What they took until `now`, when the committer writes the batch of this number. To be asked several times a second: how long
-    /// it has done so counts from the first look that finds it.
+    /// Returns the commit latency as of `now`. `batch` is the number of the batch that the
+    /// committer is writing, if any.
+    ///
+    /// Call this several times per second, because a batch is timed from the first poll that
+    /// observes it.
     #[must_use]
     pub fn read(&mut self, now: Tick, batch: Option<u64>) -> CommitDelay {
         let known = self.batch.filter(|(number, _)| Some(*number) == batch);
@@ -112,7 +122,7 @@ impl CommitDelays {
         let recent = self
             .seconds
             .iter()
-            // `<`: the second that is as old as the window has been replaced.
+            // `<`: a bucket exactly as old as the window has expired.
             .filter(|second| current.saturating_sub(second.number) < WINDOW_SECONDS);
         let (total_ms, commits) = recent.fold((0, 0), |(total, commits), second| {
             (total + second.total_ms, commits + second.commits)
@@ -128,7 +138,7 @@ impl CommitDelays {
                 .unreadable_at
                 .is_some_and(|at| now.millis_since(at) < limits::DISK_CALM_MS),
         };
-        // `<`: after so long it is trusted again.
+        // `<`: the disk is trusted again as soon as the stabilization period has elapsed.
         let is_recent = |(_, at): &(u64, Tick)| now.millis_since(*at) < limits::DISK_CALM_MS;
         self.hung = self.hung.filter(is_recent);
         if self.hung.is_none() {
@@ -191,7 +201,7 @@ mod tests {
         };
         assert_eq!(batch_ms(100, Some(1)), 0);
         assert_eq!(batch_ms(200, Some(1)), 100);
-        // The disk is busy all the time, and goes on.
+        // The disk is continuously busy but makes progress.
         assert_eq!(batch_ms(300, Some(2)), 0);
         assert_eq!(batch_ms(7300, Some(2)), 7000);
         assert_eq!(batch_ms(7400, None), 0);
@@ -211,7 +221,7 @@ mod tests {
             let delay = delays.read(at(ms), batch);
             (delay.hung_batches, delay.is_unreliable())
         };
-        // Six seconds for each batch: slow, but it works.
+        // Each batch takes six seconds, so the disk is slow but makes progress.
         assert_eq!(read(1000, Some(1)), (0, false));
         assert_eq!(read(5999, Some(1)), (0, false));
         assert_eq!(read(6000, Some(1)), (1, true));

@@ -1,27 +1,29 @@
-//! What a look means: which signs of trouble are there, how bad they are, and since when each was last seen.
+//! Evaluates health inputs to determine which problems exist, how severe they are, and when they
+//! last occurred.
 
 use crate::model::health::inputs::{HealthInputs, PeerInput};
 use crate::model::health::signal::{LEAVE_PERCENT, Signal};
 use crate::model::health::thresholds::HealthThresholds;
 use crate::model::tick::Tick;
 
-/// An election takes about two seconds with the time in which a lost leader is noticed; one that is not over after so long
-/// is in trouble.
+/// Time after which a missing leader degrades the region. An election normally takes about two
+/// seconds, including failure detection.
 const ELECTION_MS_MAX: u64 = 10_000;
 
-/// The signs that are there.
+/// The problems found by one health check.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Findings {
-    /// Those that make unhealthy.
+    /// Problems that make the region unhealthy.
     pub blocking: Vec<String>,
-    /// Those that degrade.
+    /// Problems that make the region degraded.
     pub degrading: Vec<String>,
-    /// For how long all that degrades is over already, where that is known: a link stays quarantined for a while after the
-    /// last stamp that was refused, and that while is calm.
+    /// Time since the most recent degrading event, or 0 if one is ongoing. A link stays quarantined
+    /// for a while after the last rejected timestamp, and that time counts toward the stabilization
+    /// period.
     pub degraded_ago_ms: u64,
 }
 
-/// The signs that are measured, each with its memory.
+/// The measured health signals and their hysteresis state.
 #[derive(Debug, Default)]
 pub struct Signals {
     commit_slow: Signal,
@@ -30,25 +32,26 @@ pub struct Signals {
     clock: Signal,
     quorum: Signal,
     leaderless: Signal,
-    /// Which peers count as silent, in the order of the peers.
+    /// Whether each peer is unreachable, in input order.
     silent: Vec<bool>,
 }
 
 impl Signals {
-    /// Whether a peer is silent, as of the last look. One that was never heard is.
+    /// Returns whether a peer was unreachable at the last check. A peer is unreachable until its
+    /// first heartbeat.
     #[must_use]
     pub fn is_silent(&self, peer: usize) -> bool {
         self.silent.get(peer).copied().unwrap_or(true)
     }
 
-    /// Judges a look.
+    /// Evaluates the inputs of one health check.
     pub fn judge(&mut self, now: Tick, thresholds: &HealthThresholds, inputs: &HealthInputs) -> Findings {
         self.judge_silence(thresholds, &inputs.peers);
         let mut findings = Findings {
             blocking: inputs.blockers.clone(),
             ..Findings::default()
         };
-        // `>=`: from then on requests time out.
+        // `>=`: requests start timing out at the threshold.
         if inputs.commit.oldest_ms >= thresholds.commit_stalled_ms {
             findings.blocking.push(format!(
                 "a commit has been waiting for the disk for {} ms, so writes are timing out; \
@@ -66,7 +69,8 @@ impl Signals {
         findings
     }
 
-    /// A peer becomes silent at the threshold and is heard again well below it.
+    /// Marks a peer unreachable when phi reaches the threshold, and reachable again when phi drops
+    /// well below it.
     fn judge_silence(&mut self, thresholds: &HealthThresholds, peers: &[PeerInput]) {
         self.silent.resize(peers.len(), true);
         #[expect(clippy::cast_precision_loss, reason = "the configuration allows 1 to 16")]
@@ -82,7 +86,7 @@ impl Signals {
         }
     }
 
-    /// What is known without measuring degrades at once.
+    /// Collects link states and data differences, which degrade the region without a grace period.
     fn judge_links(&self, inputs: &HealthInputs, degrading: &mut Vec<String>, held_ms: &mut Vec<u64>) {
         for peer in inputs.peers.iter().filter(|peer| !peer.is_paused) {
             let region = peer.region;
@@ -100,7 +104,7 @@ impl Signals {
         }
     }
 
-    /// What is wrong by measurement, in words.
+    /// Updates the measured signals and returns a description of each active signal.
     fn judge_measures(
         &mut self,
         now: Tick,
@@ -148,7 +152,7 @@ impl Signals {
         found
     }
 
-    /// Whether the region is far behind the peer that it is furthest behind.
+    /// Reports excessive replication lag, based on the reachable peer with the highest lag.
     fn judge_lag(&mut self, now: Tick, thresholds: &HealthThresholds, peers: &[PeerInput]) -> Option<String> {
         let behind = peers
             .iter()
@@ -164,12 +168,12 @@ impl Signals {
                 "this region is missing {} changes from {} and is {lag_ms} ms behind it",
                 peer.behind_changes, peer.region
             ),
-            // Between both thresholds it may be behind nobody for a moment.
+            // With hysteresis, the signal may briefly be active while no peer is ahead.
             None => "this region was recently far behind a peer".to_owned(),
         })
     }
 
-    /// Whether the region is left with a minority of all.
+    /// Reports when this region cannot reach a majority of all regions.
     fn judge_quorum(
         &mut self,
         now: Tick,
@@ -182,7 +186,8 @@ impl Signals {
             .filter(|(place, peer)| !peer.is_paused && self.is_silent(*place))
             .map(|(_, peer)| peer.region.to_string())
             .collect();
-        // `>=`: with exactly half of all regions silent the others are no majority.
+        // `peers` excludes this region, so this holds when at least half of all regions are
+        // unreachable.
         let is_minority = unheard.len() * 2 > peers.len();
         let is_lost = self.quorum.observe(now, is_minority, thresholds.quorum_lost_ms);
         is_lost.then(|| {

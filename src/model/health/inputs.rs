@@ -1,57 +1,60 @@
-//! What a look at a node has found, as plain data.
+//! Inputs to the health state machine, as plain data.
 
 use crate::model::health::commit_delay::CommitDelay;
 use crate::model::ids::RegionId;
 
-/// One look.
+/// The observations of one health check.
 #[derive(Debug, Clone, Default)]
 pub struct HealthInputs {
-    /// Nothing was ever applied here: there is nothing that the region could be behind of, as long as nobody tells of it.
+    /// Whether no change has ever been applied. An empty region is not considered behind until a
+    /// peer reports changes.
     pub is_empty: bool,
-    /// How far the region is with what only other regions' rows bring it, in words, if it lacks something like that.
+    /// Description of resync progress, if the region needs a resync.
     pub filling: Option<String>,
-    /// What keeps this node from serving everything, in words: its disk, partitions that have stopped, actors that have
-    /// failed.
+    /// Descriptions of problems that keep this node from serving all requests: disk problems,
+    /// stopped partitions and failed actors.
     pub blockers: Vec<String>,
-    /// How long group commits take.
+    /// Recent group commit latency.
     pub commit: CommitDelay,
-    /// Changes that no other region could be got to give, in words.
+    /// Description of changes that could not be obtained from any other region.
     pub missing: Option<String>,
-    /// Rows that differ from those of a region with the same changes, or from what was written here, in words.
+    /// Description of rows that differ from a region with the same changes, or from the data
+    /// written locally.
     pub diverged: Option<String>,
-    /// Partitions that no node of the region leads, though enough of their nodes are heard, in words.
+    /// Description of partitions that have no leader although enough of their replicas are
+    /// reachable.
     pub leaderless: Option<String>,
-    /// How much of their limit the logs have taken.
+    /// Log size as a percentage of the retention limit.
     pub log_percent: u64,
-    /// How far this node's clock is from the middle of all, in either direction.
+    /// Absolute difference between this node's clock and the median clock.
     pub clock_error_ms: u64,
-    /// The other regions, always all and in the same order.
+    /// All other regions, in the same order on every check.
     pub peers: Vec<PeerInput>,
 }
 
-/// What this region knows of a peer.
+/// The locally observed state of a peer region.
 #[derive(Debug, Clone)]
 pub struct PeerInput {
-    /// The peer.
     pub region: RegionId,
-    /// An operator has stopped the link, here or there: its silence is meant.
+    /// Whether an operator has paused the link at either end, so that no heartbeats are expected.
     pub is_paused: bool,
-    /// Stamps are refused on the link; for how long already none was.
+    /// Time since a timestamp was last rejected, if the link is quarantined.
     pub quarantined_for_ms: Option<u64>,
-    /// The log no longer has what the peer needs.
+    /// Whether the log entries that the peer needs have been truncated.
     pub needs_resync: bool,
-    /// How improbable its silence is; none while it was never heard.
+    /// Phi accrual suspicion level, or `None` before the first heartbeat.
     pub phi: Option<f64>,
-    /// Whether this region has had everything that the peer had told of, at some moment of this process.
+    /// Whether this region has caught up with the peer at least once since the process started.
     pub has_caught_up: bool,
-    /// How long ago that was.
+    /// Time since this region was last caught up with the peer.
     pub lag_ms: u64,
-    /// Changes of the peer that it has told of and this region has not applied.
+    /// Number of changes that the peer has reported and this region has not applied.
     pub behind_changes: u64,
 }
 
 impl PeerInput {
-    /// Whether the link is as it should be, so that waiting for the peer makes sense.
+    /// Returns whether the link is neither paused nor quarantined, so that the peer is worth
+    /// waiting for.
     #[must_use]
     pub fn is_open(&self) -> bool {
         !self.is_paused && self.quarantined_for_ms.is_none()

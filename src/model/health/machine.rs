@@ -1,8 +1,10 @@
-//! The state of a region and its changes.
+//! The health state machine of a region.
 //!
-//! Invariants, which the tests check: a worse state is entered at the first look that finds a reason; `degraded` and
-//! `unhealthy` are left for a better state only after `calm_ms` without one; whatever happened, a region whose looks stay
-//! good becomes healthy.
+//! The tests check these invariants:
+//!
+//! - A worse state is entered at the first check that finds a problem.
+//! - `degraded` and `unhealthy` only improve after `calm_ms` without a problem.
+//! - A region whose checks keep passing eventually becomes healthy, regardless of its history.
 
 use std::collections::BTreeMap;
 
@@ -14,61 +16,59 @@ use crate::model::ids::RegionId;
 use crate::model::mutation::{self, Mutation};
 use crate::model::tick::Tick;
 
-/// A change of the state.
+/// A change of health state.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Transition {
-    /// When.
     pub at: Tick,
-    /// From what.
     pub from: RegionState,
-    /// To what.
     pub to: RegionState,
-    /// Why; empty for a region that became healthy.
+    /// Reasons for the new state. Empty if the region became healthy.
     pub reasons: Vec<String>,
 }
 
-/// The machine of one region. It begins in [`RegionState::Recovering`].
+/// The health state machine of one region. Starts in [`RegionState::Recovering`].
 #[derive(Debug)]
 pub struct HealthMachine {
     thresholds: HealthThresholds,
     state: RegionState,
     since: Tick,
     started: Tick,
-    /// Whether the region had nothing when it started; none before the first look.
+    /// Whether the region was empty at startup. `None` before the first check.
     began_empty: Option<bool>,
-    /// Whether a region that began empty and healthy has heard that it lacks something; that happens once.
+    /// Whether a region that started empty has returned to recovery after finding that it is
+    /// behind. This happens at most once.
     has_joined: bool,
     signals: Signals,
-    /// When something that makes unhealthy was last seen.
+    /// Last time a problem that makes the region unhealthy was observed.
     blocked_at: Option<Tick>,
-    /// When something that degrades was last seen.
+    /// Last time a problem that degrades the region was observed.
     degraded_at: Option<Tick>,
     catch_up: CatchUp,
     reasons: Vec<String>,
     changes: u64,
 }
 
-/// How a recovering region comes closer to its peers.
+/// Tracks a recovering region's progress in catching up with its peers.
 #[derive(Debug, Default)]
 struct CatchUp {
-    /// The least that it has lacked of each.
+    /// The smallest backlog observed for each peer, in changes.
     least_behind: BTreeMap<RegionId, u64>,
-    /// When that last became less.
+    /// Last time a backlog reached a new minimum.
     progressed_at: Tick,
 }
 
-/// How far catching up is.
+/// Catch-up status of a recovering region.
 enum Progress {
-    /// Nothing is missing that could be waited for.
+    /// There is nothing left to wait for.
     Done,
-    /// There is something, in words.
+    /// Recovery is still waiting, for the given reasons.
     Waiting(Vec<String>),
-    /// Waiting has brought nothing for too long.
+    /// Recovery has made no progress for too long.
     Stalled,
 }
 
 impl HealthMachine {
-    /// The machine of a node that starts now.
+    /// Creates the state machine for a node that starts at `now`.
     #[must_use]
     pub fn new(thresholds: HealthThresholds, now: Tick) -> Self {
         let catch_up = CatchUp {
@@ -91,43 +91,43 @@ impl HealthMachine {
         }
     }
 
-    /// The state, as of the last look.
+    /// Returns the state as of the last check.
     #[must_use]
     pub fn state(&self) -> RegionState {
         self.state
     }
 
-    /// Since when.
+    /// Returns when the current state was entered.
     #[must_use]
     pub fn since(&self) -> Tick {
         self.since
     }
 
-    /// Why it is not healthy.
+    /// Returns the reasons why the region is not healthy.
     #[must_use]
     pub fn reasons(&self) -> &[String] {
         &self.reasons
     }
 
-    /// How often the state has changed.
+    /// Returns the number of state transitions so far.
     #[must_use]
     pub fn changes(&self) -> u64 {
         self.changes
     }
 
-    /// The thresholds.
     #[must_use]
     pub fn thresholds(&self) -> &HealthThresholds {
         &self.thresholds
     }
 
-    /// Whether a peer counts as silent, by its place in the inputs.
+    /// Returns whether the peer at the given index in the inputs is unreachable.
     #[must_use]
     pub fn is_silent(&self, peer: usize) -> bool {
         self.signals.is_silent(peer)
     }
 
-    /// Takes in a look, which may come at any time; gives the change that it has made, if any.
+    /// Processes a health check and returns the resulting transition, if any. Checks may arrive at
+    /// any interval.
     pub fn observe(&mut self, now: Tick, inputs: &HealthInputs) -> Option<Transition> {
         self.began_empty.get_or_insert(inputs.is_empty);
         let findings = self.signals.judge(now, &self.thresholds, inputs);
@@ -179,7 +179,8 @@ impl HealthMachine {
             RegionState::Unhealthy => RegionState::Unhealthy,
             RegionState::Recovering => match progress {
                 Progress::Waiting(_) => RegionState::Recovering,
-                // It differs from its peers and nothing is coming: that needs somebody's attention for a while at least.
+                // The region is behind and receives no changes, so stay degraded for at least one
+                // stabilization period.
                 Progress::Stalled => {
                     self.degraded_at = Some(now);
                     RegionState::Degraded
@@ -194,10 +195,13 @@ impl HealthMachine {
         }
     }
 
-    /// An empty region does not wait for peers, since in a new cluster there are none yet. If it then hears that it lacks
-    /// something, its disk was replaced, or it has come late: it must catch up like any other that starts.
+    /// Returns whether a region that started empty must return to recovery.
+    ///
+    /// An empty region does not wait for peers, because a new cluster has none yet. If a peer then
+    /// reports changes, the region's disk was replaced or it joined late, and it must catch up like
+    /// any other starting region.
     fn joins(&mut self, now: Tick, inputs: &HealthInputs) -> bool {
-        // `<`: as long as one that is not empty would have waited.
+        // `<`: use the same period for which a non-empty region waits for peers.
         let is_early = now.millis_since(self.started) < self.thresholds.recovering_silence_ms;
         let lacks = |peer: &PeerInput| peer.is_open() && peer.behind_changes > 0 && !peer.has_caught_up;
         let joins = is_early
@@ -210,15 +214,15 @@ impl HealthMachine {
     }
 
     fn is_calm(&self, now: Tick, bad_at: Option<Tick>) -> bool {
-        // `>=`: so long is long enough.
+        // `>=`: the stabilization period has elapsed.
         bad_at.is_none_or(|at| now.millis_since(at) >= self.thresholds.calm_ms)
             || mutation::is_on(Mutation::FlapHealth)
     }
 
-    /// How far catching up with the peers is. Only those that are heard can be caught up with; those that are not may
-    /// still be about to say something.
+    /// Determines the catch-up status. The region can only catch up with reachable peers, but waits
+    /// briefly in case unreachable peers connect.
     fn progress(&mut self, now: Tick, inputs: &HealthInputs) -> Progress {
-        // That is most of it, and what the peers have told of is not counted meanwhile.
+        // A resync accounts for most of the work, so ignore peer backlogs until it completes.
         if let Some(filling) = &inputs.filling {
             self.catch_up.progressed_at = now;
             return Progress::Waiting(vec![filling.clone()]);
@@ -237,8 +241,8 @@ impl HealthMachine {
                 }
                 continue;
             }
-            // `<=`: the bound itself is near enough. Before everything was there once, lag says only how long this
-            // process has run.
+            // `<=`: the bound is inclusive. Until the region has caught up once, the lag only
+            // measures process uptime.
             let is_near = peer.has_caught_up && peer.lag_ms <= thresholds.recovering_lag_ms;
             let least = self.catch_up.least_behind.entry(region).or_insert(u64::MAX);
             if peer.behind_changes < *least {

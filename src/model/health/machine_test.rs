@@ -1,11 +1,11 @@
-//! Tests of the machine: what each sign does, and properties over all sequences of looks.
+//! Tests the health state machine: the effect of each signal, and properties of arbitrary input
+//! sequences.
 
 use proptest::prelude::*;
 
 use super::*;
 use crate::model::tick::Tick;
 
-/// How often a node looks.
 const LOOK_MS: u64 = 250;
 
 fn at(ms: u64) -> Tick {
@@ -32,7 +32,7 @@ fn good() -> HealthInputs {
     }
 }
 
-/// A machine, its time, and the changes that it has made.
+/// A state machine with a simulated clock and a record of its transitions.
 struct Run {
     machine: HealthMachine,
     now_ms: u64,
@@ -249,7 +249,7 @@ fn what_swings_around_a_threshold_does_not_flap() {
     }
 }
 
-/// Looks that hold for a while each: anything that can be found, in any combination.
+/// Generates arbitrary combinations of health inputs.
 fn any_inputs() -> impl Strategy<Value = HealthInputs> {
     let any_peer = |name: &'static str| {
         let held = (any::<bool>(), prop::option::of(0_u64..3000), any::<bool>());
@@ -313,7 +313,8 @@ proptest! {
         for (inputs, times) in &looks {
             run.look_for(times * LOOK_MS, inputs);
         }
-        // Calm in unhealthy, then recovering, which a good look ends; or calm in degraded.
+        // Allows for the stabilization period in the unhealthy or degraded state, plus one good
+        // check to finish recovering.
         prop_assert_eq!(run.look_for(4 * 3000, &good()), RegionState::Healthy);
         prop_assert!(run.machine.reasons().is_empty());
     }
@@ -331,7 +332,7 @@ proptest! {
         prop_assert!(run.changes.len() as u64 <= 2 + 4 * (elapsed_ms / calm_ms + 1), "{:?}", run.changes);
         for pair in run.changes.windows(2) {
             prop_assert_eq!(pair[0].to, pair[1].from);
-            // A quarantine brings up to 3 s of calm with it when it is first looked at.
+            // A quarantine may already have been stable for up to 3 s when it is first observed.
             let is_quarantined = pair[0].reasons.iter().any(|reason| reason.contains("quarantined"));
             if pair[0].to == RegionState::Unhealthy || (pair[0].to == RegionState::Degraded && pair[1].to == RegionState::Healthy && !is_quarantined) {
                 let stayed_ms = pair[1].at.millis_since(pair[0].at);

@@ -1,15 +1,18 @@
-//! The health of a region as a state machine: healthy → degraded → unhealthy → recovering → healthy.
+//! Region health as a state machine: healthy → degraded → unhealthy → recovering → healthy.
 //!
-//! Owns what each sign of trouble means, when it begins and when it is over, and when the state changes. Time is an
-//! argument. Three things keep the state from flapping: signs that are measured have a higher threshold to begin than to
-//! end ([`signal`]), they must last before they count, and no state is left for a better one before nothing bad was
-//! seen for a while ([`machine`]). Trouble of another region never makes this one unhealthy (rule 11).
+//! This module defines the health signals, when they activate and clear, and when the state
+//! changes. Time is passed as an argument. Three mechanisms prevent flapping: measured signals have
+//! hysteresis ([`signal`]), they must persist for a grace period, and the state only improves after
+//! a stabilization period ([`machine`]). A failure in another region never makes this region
+//! unhealthy (rule 11).
 //!
-//! - [`state`]: the four states. [`thresholds`]: the numbers, with their defaults.
-//! - [`inputs`]: what a look at the node has found. [`findings`]: what that means.
-//! - [`machine`]: the state and its changes.
-//! - [`together`](mod@together): what the nodes of a region make of it.
-//! - [`suspicion`], [`commit_delay`], [`clock_error`]: how silence, slow commits and wrong clocks are measured.
+//! - [`state`]: the four states.
+//! - [`thresholds`]: configurable thresholds and their defaults.
+//! - [`inputs`], [`findings`]: the observations of a health check, and their evaluation.
+//! - [`machine`]: state transitions.
+//! - [`together`](mod@together): aggregation across the nodes of a region.
+//! - [`suspicion`], [`commit_delay`], [`clock_error`]: failure detection, commit latency and clock
+//!   skew.
 
 pub mod clock_error;
 pub mod commit_delay;

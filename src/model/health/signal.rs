@@ -1,13 +1,13 @@
-//! One measured sign of trouble with hysteresis: it begins at its threshold, if it stays there for a while, and ends
-//! well below.
+//! A health signal with hysteresis. It activates after staying at or above its threshold for a
+//! grace period, and clears well below the threshold.
 
 use crate::model::tick::Tick;
 
-/// A sign is over when it is under so much of its threshold: what swings around the threshold by a quarter does not
-/// switch it.
+/// Percentage of the threshold below which a signal clears. Fluctuations of up to a quarter of the
+/// threshold do not toggle the signal.
 pub const LEAVE_PERCENT: u64 = 75;
 
-/// A sign.
+/// The hysteresis state of one health signal.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct Signal {
     is_on: bool,
@@ -15,16 +15,16 @@ pub struct Signal {
 }
 
 impl Signal {
-    /// Takes a measurement; true while the sign counts.
+    /// Records a measurement and returns whether the signal is active.
     pub fn measure(&mut self, now: Tick, value: u64, threshold: u64, patience_ms: u64) -> bool {
-        // `>=`: the threshold itself counts.
+        // `>=`: the threshold is inclusive.
         let is_over = value >= threshold;
-        // In 128 bits, since a measured value may be anything.
+        // Use 128 bits so that arbitrarily large measurements cannot overflow.
         let is_under = u128::from(value) * 100 < u128::from(threshold) * u128::from(LEAVE_PERCENT);
         self.judge(now, is_over, is_under, patience_ms)
     }
 
-    /// The same for what is there or not.
+    /// Records a Boolean condition and returns whether the signal is active.
     pub fn observe(&mut self, now: Tick, is_there: bool, patience_ms: u64) -> bool {
         self.judge(now, is_there, !is_there, patience_ms)
     }
@@ -32,7 +32,7 @@ impl Signal {
     fn judge(&mut self, now: Tick, is_over: bool, is_under: bool, patience_ms: u64) -> bool {
         if is_over {
             let since = *self.over_since.get_or_insert(now);
-            // `>=`: patience of zero is none.
+            // `>=`: a zero grace period activates the signal immediately.
             self.is_on |= now.millis_since(since) >= patience_ms;
         } else {
             self.over_since = None;

@@ -1,17 +1,19 @@
-//! The states of a region.
+//! The health states of a region.
 
 use serde::{Deserialize, Serialize};
 
-/// What a region is worth to clients. The order is on the wire: append only.
+/// A region's ability to serve clients. Variant order is part of the wire format, so only append
+/// new variants.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum RegionState {
-    /// All is well.
+    /// Has no known problems.
     Healthy,
-    /// Serves, but something needs attention.
+    /// Serves requests, but has a problem that needs attention.
     Degraded,
-    /// Does not serve all requests.
+    /// Cannot serve all requests.
     Unhealthy,
-    /// Comes back after trouble or a start: serves, but should get no traffic until it has caught up.
+    /// Is catching up after a failure or startup. Serves requests, but should not receive traffic
+    /// yet.
     Recovering,
 }
 
@@ -19,7 +21,7 @@ impl RegionState {
     /// All states.
     pub const ALL: [Self; 4] = [Self::Healthy, Self::Degraded, Self::Unhealthy, Self::Recovering];
 
-    /// The name in answers.
+    /// Returns the name used in API responses.
     #[must_use]
     pub fn name(self) -> &'static str {
         match self {
@@ -36,7 +38,7 @@ impl RegionState {
         matches!(self, Self::Healthy | Self::Degraded)
     }
 
-    /// Whether what clients mark as less important is refused, so that the rest gets the room.
+    /// Returns whether low-priority requests are rejected to free capacity for other requests.
     #[must_use]
     pub fn sheds_low_priority(self) -> bool {
         self != Self::Healthy

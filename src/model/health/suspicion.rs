@@ -1,46 +1,48 @@
-//! How improbable the silence of a peer is, by the times between the heartbeats that came: the phi accrual failure
-//! detector (Hayashibara, Défago, Yared, Katayama 2004).
+//! The phi accrual failure detector (Hayashibara, Défago, Yared, Katayama 2004).
 //!
-//! Times between heartbeats are taken as normally distributed over a bounded window. The deviation has a floor: on an idle
-//! machine or in a simulation all heartbeats come alike, and one late packet would be infinitely improbable.
+//! Heartbeat inter-arrival times are modeled as a normal distribution over a bounded window. The
+//! standard deviation has a lower bound. Without it, the perfectly regular heartbeats of an idle
+//! machine or a simulation would make one late packet infinitely improbable.
 
 use std::collections::VecDeque;
 
 use crate::model::tick::Tick;
 
-/// Heartbeats that are remembered: 20 s at the default interval, so that a network that has changed shows soon.
+/// Number of inter-arrival times retained: 30 s at the default interval, so the detector adapts
+/// quickly to network changes.
 const WINDOW: usize = 100;
-/// Nothing is more improbable than that: enough for every threshold, and a number that people can read.
+/// Upper bound on phi. Exceeds every valid threshold and keeps the value readable.
 const PHI_MAX: f64 = 40.0;
-/// A pause longer than so many intervals was an outage, and says nothing about the next heartbeat.
+/// Longest gap that is sampled, in heartbeat intervals. A longer gap is an outage and does not
+/// predict the next heartbeat.
 const PAUSE_INTERVALS_MAX: u64 = 10;
 
-/// The suspicion that a peer is gone.
+/// A phi accrual failure detector for one peer.
 #[derive(Debug)]
 pub struct Suspicion {
-    /// How often heartbeats are sent.
+    /// Expected interval between heartbeats.
     interval_ms: u64,
     pauses_ms: VecDeque<u64>,
     heard_at: Option<Tick>,
 }
 
 impl Suspicion {
-    /// Of a peer that sends a heartbeat each `interval_ms` and was not heard of yet.
+    /// Creates a detector for a peer that sends a heartbeat every `interval_ms`.
     #[must_use]
     pub fn new(interval_ms: u64) -> Self {
         Self {
-            // Zero would make everything improbable.
+            // A zero interval would make any delay infinitely improbable.
             interval_ms: interval_ms.max(1),
             pauses_ms: VecDeque::new(),
             heard_at: None,
         }
     }
 
-    /// A heartbeat has come.
+    /// Records the arrival of a heartbeat.
     pub fn heard(&mut self, now: Tick) {
         if let Some(before) = self.heard_at {
             let pause = now.millis_since(before);
-            // `<=`: the longest that still counts.
+            // `<=`: the limit is inclusive.
             if pause <= self.interval_ms * PAUSE_INTERVALS_MAX {
                 if self.pauses_ms.len() == WINDOW {
                     self.pauses_ms.pop_front();
@@ -51,13 +53,14 @@ impl Suspicion {
         self.heard_at = Some(now);
     }
 
-    /// This process itself did not run for so long until `now`: the peer is not to blame.
+    /// Discounts a local process pause of `pause_ms` that ended at `now`, so that it is not
+    /// attributed to the peer.
     pub fn forgive(&mut self, pause_ms: u64, now: Tick) {
         self.heard_at = self.heard_at.map(|at| at.plus_millis(pause_ms).min(now));
     }
 
-    /// How improbable the silence until `now` is: a silence like this or longer has the probability 10^-phi. None while
-    /// nothing was ever heard.
+    /// Returns the suspicion level at `now`: a heartbeat gap at least this long has probability
+    /// 10^-phi. Returns `None` before the first heartbeat.
     #[must_use]
     pub fn phi(&self, now: Tick) -> Option<f64> {
         let silence = as_float(now.millis_since(self.heard_at?));
@@ -70,15 +73,16 @@ impl Suspicion {
             let mean = self.pauses_ms.iter().map(|pause| as_float(*pause)).sum::<f64>() / count;
             let square = |pause: &u64| (as_float(*pause) - mean).powi(2);
             let variance = self.pauses_ms.iter().map(square).sum::<f64>() / count;
-            // The floors: heartbeats that came in a burst after an outage must not make the next one look late.
+            // The lower bounds keep a burst of heartbeats after an outage from making the next
+            // heartbeat appear late.
             (mean.max(interval), variance.sqrt().max(interval))
         };
         Some(improbability((silence - mean) / deviation))
     }
 }
 
-/// -log10 of the tail of the normal distribution, by the logistic approximation (Bowling et al. 2009) that Akka and
-/// Cassandra use too.
+/// Returns -log10 of the normal distribution's tail probability, using the logistic approximation
+/// (Bowling et al. 2009) as Akka does.
 fn improbability(deviations: f64) -> f64 {
     let exponent = -deviations * (1.5976 + 0.070_566 * deviations * deviations);
     // log10(e^x / (1 + e^x)), written so that neither end overflows.

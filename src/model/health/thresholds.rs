@@ -1,46 +1,49 @@
-//! `[health]` of regions.toml: from where on something counts as trouble, and for how long.
+//! The `[health]` section of `regions.toml`: thresholds and grace periods for health signals.
 
-/// The thresholds of a region's health. A measured sign begins at its threshold and ends under
+/// Health thresholds of a region. A measured signal activates at its threshold and clears below
 /// [`LEAVE_PERCENT`](super::signal::LEAVE_PERCENT) of it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct HealthThresholds {
-    /// `peer_phi`, default 8, 1 to 16: a peer whose silence is that improbable (10^-phi) counts as silent. Akka's and
-    /// Cassandra's default; with heartbeats each 300 ms it is reached after about 2 s.
+    /// Phi level at which a peer is considered unreachable (a gap with probability 10^-phi).
+    /// Default 8, as in Akka and Cassandra; range 1 to 16. With 300 ms heartbeats, the default is
+    /// reached after about 2 s.
     pub peer_phi: u64,
-    /// `quorum_lost_ms`, default 30 000, 0 to 3 600 000: for so long half of the regions or more must be silent until
-    /// this one is degraded. Restarts and short cuts elsewhere are no reason to refuse anything.
+    /// Time for which at least half of the regions must be unreachable before this region is
+    /// degraded. Restarts and brief network partitions elsewhere should not cause load shedding.
+    /// Default 30,000; range 0 to 3,600,000.
     pub quorum_lost_ms: u64,
-    /// `commit_slow_ms`, default 250, 1 to 60 000: group commits that take that long on average degrade. Disks for this
-    /// purpose take 1 to 20 ms.
+    /// Mean group commit latency at which the region is degraded. Suitable disks take 1 to 20 ms.
+    /// Default 250; range 1 to 60,000.
     pub commit_slow_ms: u64,
-    /// `commit_stalled_ms`, default 5000, 10 to 600 000: a commit that is not done after that makes unhealthy. It is
-    /// the time that requests wait by default, so all writes time out from there on.
+    /// Age of a pending commit at which the region is unhealthy. Default 5000; range 10 to 600,000.
+    /// The default equals the default request timeout, after which all writes time out.
     pub commit_stalled_ms: u64,
-    /// `lag_degraded_ms`, default 10 000, 100 to 3 600 000: a region that is so far behind a peer that it hears
-    /// is degraded.
+    /// Replication lag behind a reachable peer at which the region is degraded. Default 10,000;
+    /// range 100 to 3,600,000.
     pub lag_degraded_ms: u64,
-    /// `log_degraded_percent`, default 50, 1 to 100: logs that have taken that much of `log_retention_bytes` degrade:
-    /// there is as much time again until a peer needs a resync.
+    /// Log size, as a percentage of `log_retention_bytes`, at which the region is degraded. Default
+    /// 50; range 1 to 100. The default warns halfway to the point where a peer needs a resync.
     pub log_degraded_percent: u64,
-    /// `clock_error_ms`, default 400, 1 to 60 000: a clock that is so far from the middle of all regions' clocks
-    /// degrades.
+    /// Skew from the median clock of all regions at which the region is degraded. Default 400;
+    /// range 1 to 60,000.
     pub clock_error_ms: u64,
-    /// `patience_ms`, default 1000, 0 to 60 000: a measured sign that is over sooner does not count.
+    /// Grace period for which a measurement must stay at or above its threshold to take effect.
+    /// Default 1000; range 0 to 60,000.
     pub patience_ms: u64,
-    /// `calm_ms`, default 3000, 1000 to 600 000: no state is left for a better one before nothing bad was seen for so
-    /// long. It bounds how often the state can change.
+    /// Stabilization period without problems that must elapse before the state improves. Limits how
+    /// often the state can change. Default 3000; range 1000 to 600,000.
     pub calm_ms: u64,
-    /// `recovering_lag_ms`, default 1000, 0 to 600 000: a recovering region that is no further behind the peers that it
-    /// hears has caught up.
+    /// Maximum lag behind reachable peers at which a recovering region counts as caught up. Default
+    /// 1000; range 0 to 600,000.
     pub recovering_lag_ms: u64,
-    /// `recovering_silence_ms`, default 3000, 0 to 600 000: for so long a recovering region waits for peers that it
-    /// does not hear. Those that are there answer within one.
+    /// Time for which a recovering region waits for unreachable peers. Running peers respond within
+    /// a second. Default 3000; range 0 to 600,000.
     pub recovering_silence_ms: u64,
-    /// `recovering_stalled_ms`, default 10 000, 100 to 3 600 000: a recovering region that comes no closer to its peers
-    /// for so long does not wait any more: it goes on as degraded.
+    /// Time without catch-up progress after which a recovering region stops waiting and becomes
+    /// degraded. Default 10,000; range 100 to 3,600,000.
     pub recovering_stalled_ms: u64,
-    /// `staleness_percent`, default 200, 100 to 10 000: to how much the allowances for stale reads grow that clients
-    /// leave to the region, while it is degraded. What a client asks for by number is never stretched.
+    /// Percentage to which default staleness bounds are scaled while the region is degraded. A
+    /// bound that a client specifies explicitly is never relaxed. Default 200; range 100 to 10,000.
     pub staleness_percent: u64,
 }
 

@@ -1,21 +1,24 @@
-//! The state of a region of several nodes: each judges by what it sees, and hears what the others have found.
+//! Aggregates the health of a multi-node region from the local result and the reports of the other
+//! nodes.
 
 use serde::{Deserialize, Serialize};
 
 use crate::model::health::state::RegionState;
 use crate::model::ids::NodeId;
 
-/// What a node has found.
+/// The result of one node's health check.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NodeHealth {
-    /// The state.
     pub state: RegionState,
-    /// Why it is not healthy.
+    /// Reasons why the node is not healthy.
     pub reasons: Vec<String>,
 }
 
-/// What a node says of its region. Its own trouble comes first: where it does not serve, it must say so, whatever the others do. Trouble
-/// of others degrades the region, and is told wherever one asks. That one of them has just started is none.
+/// Returns the region health that this node reports.
+///
+/// A node that should not receive traffic reports its local state, regardless of the other nodes.
+/// Otherwise, any degraded or unhealthy node degrades the region, so that every node reports the
+/// problem. Other nodes that are merely recovering are ignored.
 #[must_use]
 pub fn together(own: NodeHealth, others: &[(NodeId, NodeHealth)]) -> NodeHealth {
     if !own.state.takes_traffic() {
@@ -28,7 +31,7 @@ pub fn together(own: NodeHealth, others: &[(NodeId, NodeHealth)]) -> NodeHealth 
         }
         region.state = RegionState::Degraded;
         for reason in &health.reasons {
-            // What both see is said once.
+            // Report a problem that both nodes observe only once.
             if !region.reasons.contains(reason) {
                 region.reasons.push(format!("{node}: {reason}"));
             }

@@ -8,9 +8,10 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use crate::model::ids::NameError;
 use crate::model::limits;
 
-/// A short lower-case label kept inline, so that ids are `Copy` and vectors need no allocation per entry.
+/// A short lowercase label stored inline, so that IDs are `Copy` and version vectors need no
+/// allocation per entry.
 ///
-/// The unused tail is zero, which makes the derived order the lexicographic order of the text.
+/// Unused bytes are zero, so the derived order is the lexicographic order of the text.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 struct Label([u8; limits::LABEL_BYTES_MAX]);
 
@@ -47,7 +48,6 @@ macro_rules! label_type {
         pub struct $name(Label);
 
         impl $name {
-            /// The name as text.
             #[must_use]
             pub fn as_str(&self) -> &str {
                 self.0.as_str()
@@ -90,27 +90,29 @@ macro_rules! label_type {
 }
 
 label_type!(
-    /// A region: a failure domain with low latency inside, and ONE logical replica for conflict resolution.
+    /// Name of a region: a failure domain with low internal latency that acts as a single logical
+    /// replica for conflict resolution.
     RegionId,
     "region"
 );
 label_type!(
-    /// One `atoll serve` process, member of one region. Unique in the cluster.
+    /// Name of a node, which is one `atoll serve` process in one region. Unique within the cluster.
     NodeId,
     "node"
 );
 label_type!(
-    /// The cluster that certificates, data folders and links belong to.
+    /// Name of the cluster that certificates, data directories and links belong to.
     ClusterName,
     "cluster"
 );
 label_type!(
-    /// A part of a region that fails together, such as a rack or an availability zone.
+    /// Name of a failure domain within a region, such as a rack or an availability zone.
     Zone,
     "zone"
 );
 label_type!(
-    /// A company or team that shares the cluster with others, and sees nothing of them.
+    /// Name of a tenant: a company or team that shares the cluster but is isolated from other
+    /// tenants.
     Tenant,
     "tenant"
 );

@@ -1,4 +1,4 @@
-//! The names of namespaces: those that users choose, those of buckets, and the store's own.
+//! Names of user namespaces, buckets and system namespaces.
 
 use std::fmt;
 use std::str::FromStr;
@@ -8,37 +8,41 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use crate::model::ids::{NameError, Tenant};
 use crate::model::limits;
 
-/// A set of records with one configuration.
+/// Name of a set of records that share one configuration.
 ///
-/// Names that users choose match `[a-z0-9][a-z0-9-]{1,62}`, or are those of buckets, which may have dots; with the name of their tenant and a
-/// slash before them where they have one. Those of the store itself start with `_` and can thus never collide with one. `acme/` stands for all
-/// that a tenant has: it has settings, and no records.
+/// User-chosen names either match `[a-z0-9][a-z0-9-]{1,62}` or are bucket names, which may contain
+/// dots. A tenant's namespaces are prefixed with the tenant name and a slash. System namespaces
+/// start with `_`, so they cannot collide with user-chosen names.
+///
+/// A whole-tenant name such as `acme/` refers to all namespaces of a tenant. It has settings but no
+/// records.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Namespace(std::sync::Arc<str>);
 
-/// Where namespace configurations are kept, as registers replicated like all data.
+/// System namespace that stores namespace configurations as ordinary replicated registers.
 const SYSTEM_NAMESPACE: &str = "_system";
 
-/// Where the keys of clients are kept, in the same way.
+/// System namespace that stores access keys as ordinary replicated registers.
 const IAM_NAMESPACE: &str = "_iam";
 
 impl Namespace {
-    /// Where the store keeps how namespaces are configured.
+    /// Returns the system namespace that stores namespace configurations.
     #[must_use]
     pub fn system() -> Self {
         Self(SYSTEM_NAMESPACE.into())
     }
 
-    /// Where the store keeps the keys of clients.
+    /// Returns the system namespace that stores access keys.
     #[must_use]
     pub fn iam() -> Self {
         Self(IAM_NAMESPACE.into())
     }
 
-    /// What a tenant calls so; without one, the cluster itself.
+    /// Resolves `name` within `tenant`, or at cluster level if `tenant` is `None`.
     ///
     /// # Errors
-    /// [`NameError`], also for a name with a slash, which may be another's.
+    /// Returns [`NameError`] if the name is invalid. A slash is rejected because it could address
+    /// another tenant.
     pub fn of(tenant: Option<Tenant>, name: &str) -> Result<Self, NameError> {
         let bytes = name.as_bytes();
         let valid_character = |b: &u8| b.is_ascii_lowercase() || b.is_ascii_digit() || *b == b'-';
@@ -54,10 +58,10 @@ impl Namespace {
         }))
     }
 
-    /// The same of a bucket, whose name must follow the rules of S3.
+    /// Resolves a bucket name within `tenant`, or at cluster level if `tenant` is `None`.
     ///
     /// # Errors
-    /// [`NameError::Bucket`].
+    /// Returns [`NameError::Bucket`] if the name violates the S3 naming rules.
     pub fn bucket(tenant: Option<Tenant>, name: &str) -> Result<Self, NameError> {
         if !is_bucket_name(name) {
             return Err(NameError::Bucket(name.to_owned()));
@@ -65,32 +69,33 @@ impl Namespace {
         Self::of(tenant, name)
     }
 
-    /// What stands for all namespaces of a tenant.
+    /// Returns the whole-tenant name, such as `acme/`, which refers to all namespaces of `tenant`.
     #[must_use]
     pub fn all_of(tenant: Tenant) -> Self {
         Self(format!("{tenant}/").into())
     }
 
-    /// What stands for all that its tenant has; none without a tenant.
+    /// Returns the whole-tenant name of this namespace's tenant, or `None` if it has no tenant.
     #[must_use]
     pub fn whole_tenant(&self) -> Option<Self> {
         let slash = self.0.find('/')?;
         Some(Self(self.0[..=slash].into()))
     }
 
-    /// Whether it stands for all that a tenant has.
+    /// Returns whether this is a whole-tenant name such as `acme/`.
     #[must_use]
     pub fn is_whole_tenant(&self) -> bool {
         self.0.ends_with('/')
     }
 
-    /// Whether it is the other one, or stands for it.
+    /// Returns whether this name equals `other` or is the whole-tenant name that contains it.
     #[must_use]
     pub fn covers(&self, other: &Self) -> bool {
         self == other || (self.is_whole_tenant() && other.0.starts_with(&*self.0))
     }
 
-    /// The name that its tenant has for it, `/` for all together; none if it is not of this tenant.
+    /// Returns the name relative to `tenant`, which is `/` for the whole-tenant name. Returns
+    /// `None` if the namespace does not belong to `tenant`.
     #[must_use]
     pub fn name_in(&self, tenant: Tenant) -> Option<&str> {
         match self.0.strip_prefix(tenant.as_str())? {
@@ -99,16 +104,17 @@ impl Namespace {
         }
     }
 
-    /// What its tenant calls it.
+    /// Returns the name without its tenant prefix.
     #[must_use]
     pub fn plain_name(&self) -> &str {
         self.0.rsplit('/').next().unwrap_or_default()
     }
 
-    /// A name as it is stored: one that a user has chosen, one of the store's own, or a tenant's with a slash.
+    /// Parses a stored name, which can be a user namespace, a system namespace or a whole-tenant
+    /// name.
     ///
     /// # Errors
-    /// [`NameError`] for what is none of them.
+    /// Returns [`NameError`] for any other text.
     pub fn from_stored(text: &str) -> Result<Self, NameError> {
         match (text, text.strip_suffix('/')) {
             (SYSTEM_NAMESPACE | IAM_NAMESPACE, _) => Ok(Self(text.into())),
@@ -117,20 +123,19 @@ impl Namespace {
         }
     }
 
-    /// Whether this is one of the store's own.
+    /// Returns whether this is a system namespace.
     #[must_use]
     pub fn is_system(&self) -> bool {
         self.0.starts_with('_')
     }
 
-    /// The name as text.
     #[must_use]
     pub fn as_str(&self) -> &str {
         &self.0
     }
 }
 
-/// Whether S3 allows it: labels with dots between them.
+/// Returns whether `name` is a valid S3 bucket name, consisting of dot-separated labels.
 fn is_bucket_name(name: &str) -> bool {
     let is_inner = |b: u8| b.is_ascii_lowercase() || b.is_ascii_digit() || b == b'-';
     let is_label = |label: &str| {
@@ -145,7 +150,7 @@ fn is_bucket_name(name: &str) -> bool {
 impl FromStr for Namespace {
     type Err = NameError;
 
-    /// `NAME`, or `TENANT/NAME`.
+    /// Parses `NAME` or `TENANT/NAME`.
     fn from_str(text: &str) -> Result<Self, NameError> {
         match text.split_once('/') {
             Some((tenant, name)) => Self::of(Some(tenant.parse()?), name),

@@ -1,83 +1,94 @@
-//! Limits of what clients ask, and of their connections.
+//! Limits on client requests and connections.
 
 use crate::model::limits::{CHUNK_READS_MAX, STORE_OPEN_FILES_MAX, VALUE_BYTES_MAX};
 
-/// Body of one HTTP request that carries operations: [`OPERATIONS_PER_REQUEST_MAX`](super::OPERATIONS_PER_REQUEST_MAX) members of
-/// full length, JSON-escaped, still fit.
+/// Maximum body size of an HTTP request that carries operations. Fits
+/// [`OPERATIONS_PER_REQUEST_MAX`](super::OPERATIONS_PER_REQUEST_MAX) JSON-escaped members of
+/// maximum length.
 pub const REQUEST_BODY_BYTES_MAX: usize = 2 * 1024 * 1024;
 
-/// Body of a batch: operations worth [`COMMIT_BYTES_MAX`](super::COMMIT_BYTES_MAX), their values in base64, with names and braces around them.
+/// Maximum body size of a batch. Fits [`COMMIT_BYTES_MAX`](super::COMMIT_BYTES_MAX) of operations,
+/// plus base64 and JSON overhead.
 pub const BATCH_BODY_BYTES_MAX: usize = 6 * 1024 * 1024;
 
-/// Requests of clients that a node works on or queues at a time; over it they get 503 with `Retry-After`. At 40 k
-/// writes a second this is 200 ms of queue.
+/// Maximum number of in-flight or queued client requests per node. Further requests receive 503
+/// with `Retry-After`. At 40,000 writes per second, this is 200 ms of queueing.
 pub const ADMITTED_REQUESTS_MAX: usize = 8192;
-/// Bytes of bodies of such requests that have arrived.
+/// Maximum total size of the buffered bodies of admitted requests.
 pub const ADMITTED_BYTES_MAX: usize = 256 * 1024 * 1024;
-/// A body that is no larger may use the last quarter of [`ADMITTED_BYTES_MAX`], where large ones get no more: most values are
-/// smaller, and [`ADMITTED_REQUESTS_MAX`] bounds how many there are.
+/// Bodies up to this size may use the last quarter of [`ADMITTED_BYTES_MAX`], which larger bodies
+/// cannot. Most values are smaller than this, and [`ADMITTED_REQUESTS_MAX`] bounds their number.
 pub const SMALL_BODY_BYTES_MAX: usize = 64 * 1024;
-/// Bytes of answers that wait for their clients to read them; over it large ones are refused with `Retry-After`. Twelve full pages
-/// of map fields and many values beside them, and as much as bodies may have.
+/// Maximum total size of responses that clients have not read yet. Above it, requests for large
+/// responses are rejected with `Retry-After`. Equals the request body budget, and fits twelve full
+/// pages of map fields plus many single values.
 pub const ANSWER_BYTES_MAX: usize = ADMITTED_BYTES_MAX;
-/// An answer that is no larger may use the last quarter of [`ANSWER_BYTES_MAX`]: any single value, also in JSON. A dozen clients that
-/// read pages slowly would stop all reads of values else.
+/// Responses up to this size may use the last quarter of [`ANSWER_BYTES_MAX`]. Any single value
+/// fits, even as JSON. Without this reserve, a dozen clients that read pages slowly would block all
+/// value reads.
 pub const VALUE_ANSWER_BYTES_MAX: usize = 2 * VALUE_BYTES_MAX;
 /// Responses up to this size are not counted against [`ANSWER_BYTES_MAX`], so small reads succeed
 /// when it is exhausted. Unread ones count against [`CONNECTION_BUFFER_BYTES_MAX`].
 pub const SMALL_ANSWER_BYTES_MAX: usize = 64 * 1024;
-/// Answers out of many rows that are put together at a time; others wait for their turn. Each takes up to some 60 MiB until it is
-/// counted, and more at a time would only share the processors and the disk.
+/// Maximum number of multi-row responses built concurrently. Further scans wait. Each uses up to
+/// about 60 MiB before it is accounted for, and more scans would only compete for CPU and disk.
 pub const SCANS_MAX: usize = 4;
-/// Listings that merge pages from several nodes at a time. Each holds the pages that have arrived.
+/// Maximum number of concurrent listings that merge pages from several nodes. Each buffers the
+/// pages it has received.
 pub const GATHERS_MAX: usize = 32;
 /// Bodies above this size are parsed only after other tasks have run. It is about a millisecond of
 /// parsing.
 pub const THROTTLED_BODY_BYTES_MIN: usize = 64 * 1024;
 
-/// Entries of a listing page when the client names none, and at most.
+/// Default number of entries in a listing page.
 pub const LISTING_DEFAULT: usize = 1000;
-/// See [`LISTING_DEFAULT`]: a page of full-length keys stays near 10 MiB.
+/// Maximum number of entries in a listing page. A page of maximum-length keys is about 10 MiB.
 pub const LISTING_MAX: usize = 10_000;
-/// Bytes of values in one page of map fields, so that 10 000 fields of 1 MiB do not become one answer.
+/// Maximum size of the values in one page of map fields. Prevents a single response with 10,000
+/// fields of 1 MiB each.
 pub const LISTING_BYTES_MAX: usize = 16 * 1024 * 1024;
 
-/// `Atoll-Max-Staleness-Ms`: a day; whoever takes older data need not ask.
+/// Maximum value of `Atoll-Max-Staleness-Ms`: one day. Clients that accept older data do not need a
+/// bound.
 pub const STALENESS_MS_MAX: u64 = 24 * 60 * 60 * 1000;
 
-/// Entries of a page of the conflict ledger when the client names no limit, and at most. Each may hold a value of
-/// [`VALUE_BYTES_MAX`], so pages are shorter than listings of keys.
+/// Default number of entries in a conflict log page. Each entry can hold a value of
+/// [`VALUE_BYTES_MAX`], so these pages are shorter than key listings.
 pub const CONFLICTS_DEFAULT: usize = 100;
-/// See [`CONFLICTS_DEFAULT`].
+/// Maximum number of entries in a conflict log page.
 pub const CONFLICTS_MAX: usize = 1000;
 
-/// How long a write waits for its outcome when the client names no time, by the HTTP contract, and at most: what waits
-/// holds a place among the admitted requests.
+/// Default time that a write waits for its outcome, set by the HTTP contract.
 pub const REQUEST_TIMEOUT_MS_DEFAULT: u64 = 5_000;
-/// See [`REQUEST_TIMEOUT_MS_DEFAULT`].
+/// Maximum request timeout that a client can set. A waiting request holds an admission permit.
 pub const REQUEST_TIMEOUT_MS_MAX: u64 = 60_000;
 
-/// How long a body may take to arrive before its client must be as fast as [`CLIENT_BYTES_PER_SECOND_MIN`]: most are there at once.
-/// A client that stalls must not keep its admission.
+/// Grace period for receiving a request body, after which the client must sustain
+/// [`CLIENT_BYTES_PER_SECOND_MIN`]. Most bodies arrive immediately, and a stalled client must not
+/// keep its admission permit.
 pub const BODY_READ_MS_MAX: u64 = 30_000;
-/// What a client must send or read of large bodies: a twentieth of a bad mobile connection. Slower ones only hold memory.
+/// Minimum rate at which a client must send or read a large body: one twentieth of a poor mobile
+/// connection. Slower clients only tie up memory.
 pub const CLIENT_BYTES_PER_SECOND_MIN: u64 = 8 * 1024;
 
-/// How long a client of HTTPS may take for its handshake: two round trips, and some lost packets.
+/// Timeout for a client's TLS handshake. Allows two round trips and some packet loss.
 pub const TLS_HANDSHAKE_MS_MAX: u64 = 5_000;
-/// How long the head of a request may take, from its first byte on: a client sends it in one piece. Slower ones are attackers.
+/// Timeout for reading a request head, measured from its first byte. Legitimate clients send the
+/// head in one piece, so a slower one indicates an attack.
 pub const HEAD_READ_MS_MAX: u64 = 10_000;
-/// Bytes of the head of a request, which are here before it is admitted: the longest `Atoll-Context`, of [`CONTEXT_VERSIONS_MAX`](super::CONTEXT_VERSIONS_MAX)
-/// versions, has 86 KB, and all other headers some KB.
+/// Maximum size of a request head, which is buffered before admission. The longest `Atoll-Context`,
+/// with [`CONTEXT_VERSIONS_MAX`](super::CONTEXT_VERSIONS_MAX) versions, takes 86 KB, and all other
+/// headers take a few KB.
 pub const HEAD_BYTES_MAX: usize = 128 * 1024;
-/// How long an answer may take until its client must have read as much of it as [`CLIENT_BYTES_PER_SECOND_MIN`] asks for. The
-/// system takes bytes in steps of up to a megabyte, so it is longer than for bodies.
+/// Grace period for sending a response, after which the client must sustain
+/// [`CLIENT_BYTES_PER_SECOND_MIN`]. Longer than for request bodies, because the kernel accepts data
+/// in increments of up to a megabyte.
 pub const ANSWER_WRITE_MS_MAX: u64 = 60_000;
-/// How often each connection is looked at for these limits; each is exceeded by so much at most. 8192 connections then wake up
-/// four thousand times a second, for a microsecond each.
+/// Interval between timeout checks on each connection, and therefore the most by which a timeout is
+/// overrun. With 8192 connections this causes 4000 wakeups per second, of about a microsecond each.
 pub const CONNECTION_LOOK_MS: u64 = 2_000;
-/// How long a connection may be idle where three quarters of those that may be are open: long enough for a client that sends one
-/// request after the other.
+/// Idle timeout that applies once three quarters of the connection limit is in use. Long enough for
+/// a client that sends requests back to back.
 pub const CROWDED_IDLE_MS_MAX: u64 = 5_000;
 /// Connections above the limit that are kept until their first request is authenticated. An
 /// attacker must open this many during another client's handshake to push that client out.
@@ -97,14 +108,16 @@ pub const SOCKET_READ_BYTES_MAX: u64 = 32 * 1024 - 1;
 pub const PROXY_HEADER_BYTES_MAX: usize = 2048;
 /// Headers of a request, as limited by hyper. Also bounds lists of header names within a request.
 pub const HEADERS_MAX: usize = 100;
-/// How long it is waited before the next connection is accepted where the system has no more files to open, in milliseconds.
+/// Delay before accepting the next connection after running out of file descriptors.
 pub const ACCEPT_PAUSE_MS: u64 = 100;
-/// Files that a node needs beside those of its HTTP connections: [`STORE_OPEN_FILES_MAX`], [`CHUNK_READS_MAX`], and some for logs, new
-/// files of compactions, and sockets.
+/// File descriptors that a node needs in addition to its HTTP connections:
+/// [`STORE_OPEN_FILES_MAX`], [`CHUNK_READS_MAX`], and a margin for logs, compaction output and
+/// sockets.
 pub const NODE_FILES: u64 = STORE_OPEN_FILES_MAX as u64 + CHUNK_READS_MAX as u64 + 64;
 
-/// What is read and thrown away of a body that an error was found for, so that the client has sent it and reads the
-/// error instead of finding its connection reset. Clients with more to send may see the reset.
+/// Maximum number of body bytes drained from a failed request. Draining lets the client finish
+/// sending and read the error instead of a connection reset. Clients with larger bodies may still
+/// see a reset.
 pub const DISCARDED_BODY_BYTES_MAX: usize = 16 * 1024 * 1024;
-/// How long that may take.
+/// Timeout for draining the body of a failed request.
 pub const DISCARDED_BODY_MS_MAX: u64 = 5_000;

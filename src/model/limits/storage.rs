@@ -1,124 +1,146 @@
-//! Limits of what a node stores, and of how.
+//! Limits on a node's storage.
 
 use crate::model::limits::{BATCH_BYTES_MAX, SIBLINGS_MAX, VALUE_BYTES_MAX};
 
-/// Bytes of keys and values that are read at a time for no client: a millisecond's work, in which a client may wait for the processor.
+/// Bytes of keys and values that a background scan reads per page. This is about a millisecond of
+/// work, during which client requests may wait for the CPU.
 pub const PAGE_BYTES: usize = 256 * 1024;
-/// Bytes of records in one chunk of a snapshot, and of one write of its installation: as a batch between regions. Both
-/// sides hold a few of them.
+/// Bytes of records per snapshot chunk, and per write during snapshot installation. Equals the
+/// inter-region batch size. Sender and receiver each buffer a few chunks.
 pub const SNAPSHOT_CHUNK_BYTES: usize = BATCH_BYTES_MAX;
-/// Key of one record of a snapshot: the longest, of a member, has 2 KiB and a little.
+/// Maximum key size of a snapshot record. The longest key, that of a set member, is slightly over 2
+/// KiB.
 pub const SNAPSHOT_KEY_BYTES_MAX: usize = 4 * 1024;
-/// Value of one record of a snapshot: a register of [`SIBLINGS_MAX`] values of [`VALUE_BYTES_MAX`], twice over.
+/// Maximum value size of a snapshot record: twice the size of a register with [`SIBLINGS_MAX`]
+/// values of [`VALUE_BYTES_MAX`].
 pub const SNAPSHOT_VALUE_BYTES_MAX: usize = 2 * SIBLINGS_MAX * VALUE_BYTES_MAX;
 
-/// Write sets that wait at the committer: one for each partition with log, trim and cursor work beside it.
+/// Maximum number of write sets queued at the committer: one per partition, plus log, trim and
+/// cursor writes.
 pub const COMMIT_QUEUE_SETS_MAX: usize = 8192;
-/// The same in bytes: with [`ADMITTED_BYTES_MAX`](super::ADMITTED_BYTES_MAX) of bodies this bounds what waits for the disk.
+/// Maximum bytes queued at the committer. Together with
+/// [`ADMITTED_BYTES_MAX`](super::ADMITTED_BYTES_MAX) of request bodies, this bounds the data
+/// waiting for the disk.
 pub const COMMIT_QUEUE_BYTES_MAX: usize = 256 * 1024 * 1024;
 
-/// Bytes of one batch (a single larger set still goes): 16 ms at 1 GB/s, so that a batch of large values does not
-/// hold up the small ones behind it for long.
+/// Maximum size of a commit batch, unless a single write set is larger. Takes 16 ms at 1 GB/s,
+/// which limits how long large values delay small writes.
 pub const COMMIT_BATCH_BYTES_MAX: usize = 16 * 1024 * 1024;
 
-/// How long the disk may be at one batch, in milliseconds, until a node of several gives up what it leads. That takes 1 to 20 ms, and where
-/// something else keeps the disk busy a second or two. Requests wait as long by default, and two seconds later others lead.
+/// Time spent writing one batch after which a node in a multi-node region gives up its leaderships.
+/// A batch normally takes 1 to 20 ms, or a second or two under I/O contention. Equals the default
+/// request timeout. New leaders take over about two seconds later.
 pub const DISK_HANG_MS: u64 = 5_000;
-/// How long a disk must not have hung, in milliseconds, until its node gets back what it should lead. One that takes some seconds for each batch
-/// hangs and goes on all the time, and leaders would come and go with it.
+/// Time without a disk stall before a node regains its leaderships. A disk that takes seconds per
+/// batch stalls and recovers constantly, which would otherwise make leadership flap.
 pub const DISK_CALM_MS: u64 = 30_000;
 
-/// Bytes of a write set that counts as a trim of old data and may use half of the disk reserve: a range and a few
-/// cursors are well under it, a batch of commits is not.
+/// Maximum size of a write set that counts as a trim of old data and may use half of the disk
+/// reserve. Fits a range deletion and a few cursors, but not a batch of commits.
 pub const TRIM_BYTES_MAX: usize = 16 * 1024;
 
-/// How long a reading of the volume's free space holds, in milliseconds. Nothing fills a gigabyte of reserve in it.
+/// Time for which a free disk space reading is cached. Too short for writes to fill a one-gigabyte
+/// reserve.
 pub const DISK_CHECK_INTERVAL_MS: u64 = 100;
-/// The same in bytes written by this store.
+/// Bytes written by this store after which free disk space is checked again.
 pub const DISK_CHECK_BYTES: u64 = 4 * 1024 * 1024;
 
-/// Failures of a partition's actor within [`PARTITION_FAILURES_WINDOW_MS`] after which it is started again; one more stops
-/// it: what fails at once each time would fail for ever.
+/// Maximum number of restarts of a partition actor within [`PARTITION_FAILURES_WINDOW_MS`]. One
+/// more failure stops the partition, to avoid a crash loop.
 pub const PARTITION_FAILURES_MAX: usize = 5;
-/// See [`PARTITION_FAILURES_MAX`]. A minute.
+/// Window over which failures count toward [`PARTITION_FAILURES_MAX`].
 pub const PARTITION_FAILURES_WINDOW_MS: u64 = 60_000;
-/// Before a failed partition is started again, in milliseconds: short for its clients, long for a processor.
+/// Delay before restarting a failed partition. Short for clients, but long enough to avoid a busy
+/// loop.
 pub const PARTITION_RESTART_DELAY_MS: u64 = 100;
 
-/// Pause between attempts to reopen the store after a failed write, in milliseconds: each replays the write-ahead log.
+/// Interval between attempts to reopen the store after a failed write. Each attempt replays the
+/// write-ahead log.
 pub const STORE_REOPEN_INTERVAL_MS: u64 = 1000;
-/// How long reopening waits for scans under way, in milliseconds; reads wait for as long, so it is short.
+/// Time for which reopening the store waits for in-flight scans. Kept short because reads are
+/// blocked in the meantime.
 pub const STORE_REOPEN_WAIT_MS: u64 = 2000;
 
-/// Views of a store that are open at a time. Each has a thread, and what is removed meanwhile takes space: one for each
-/// node that is behind, of few partitions at a time.
+/// Maximum number of open store views. Each view uses a thread and pins deleted data on disk.
+/// Enough to serve each lagging node a few partitions at a time.
 pub const STORE_VIEWS_MAX: usize = 16;
-/// How long a view of a store is kept of which nobody reads, in milliseconds: much longer than a piece of a partition may take on
-/// its way.
+/// Idle timeout of a store view. Much longer than the transfer of one chunk of a partition may
+/// take.
 pub const STORE_VIEW_MS_MAX: u64 = 2 * 60 * 1000;
 
-/// Commits whose traces are remembered until they are shipped: under load a node makes some hundred in a second, and a percent of
-/// the requests is traced.
+/// Maximum number of commits whose traces are retained until shipping. A busy node creates a few
+/// hundred commits per second, and 1% of requests are traced.
 pub const TRACED_COMMITS_MAX: usize = 1024;
-/// Traces that are remembered of one commit: writes that change nothing count for the last one, however many they are.
+/// Maximum number of traces retained per commit. Any number of no-op writes can be attributed to
+/// the latest commit.
 pub const TRACES_OF_COMMIT_MAX: usize = 16;
 
-/// Write-ahead log that the store keeps before it flushes the oldest family: replayed at start after a kill, at
-/// 100 MB/s or more, so 3 of the 5 seconds that a restart may take.
+/// Write-ahead log size at which the oldest column family is flushed. Crash recovery replays the
+/// log at 100 MB/s or more, which uses 3 s of the 5 s restart budget.
 pub const STORE_WAL_BYTES_MAX: u64 = 256 * 1024 * 1024;
 
-/// Removed ranges that a memtable holds before it is flushed. Readers wait while they are sorted.
+/// Number of range tombstones at which a memtable is flushed. Readers block while the tombstones
+/// are sorted.
 pub const STORE_RANGE_TOMBSTONES_MAX: u32 = 1024;
 
-/// Files that one store keeps open: three regions of `atoll dev` stay under the usual limit of 1024 descriptors. What is
-/// needed of a file's index stays in the block cache, so that opening one again is cheap.
+/// Maximum number of open files per store. Keeps the three regions of `atoll dev` under the common
+/// limit of 1024 descriptors. Index blocks stay in the block cache, so reopening a file is cheap.
 pub const STORE_OPEN_FILES_MAX: i32 = 256;
 
-/// Flushes and compactions at a time: with more, they starve the foreground on small machines.
+/// Maximum number of concurrent flushes and compactions. More would starve foreground work on small
+/// machines.
 pub const STORE_BACKGROUND_JOBS_MAX: i32 = 2;
 
-/// Bytes of a chunk of an object; only the last one is shorter. Large objects are read and written at the speed of the disk, a client waits for
-/// a few milliseconds of it, and a range that is asked for reads little beside it.
+/// Size of every chunk of an object except the last. Large enough for full disk throughput, and
+/// small enough that a chunk takes a few milliseconds and range reads have little read
+/// amplification.
 pub const CHUNK_BYTES_MAX: usize = 1024 * 1024;
-/// Bytes of a segment file, after which the next one begins: a terabyte has four thousand, and making room in one copies 128 MiB at most,
-/// which a full disk still has in its reserve.
+/// Size at which a new segment file is started. A terabyte takes 4000 segments. Compacting a
+/// segment copies at most 128 MiB, which fits in the reserve of a full disk.
 pub const CHUNK_SEGMENT_BYTES: u64 = 256 * 1024 * 1024;
-/// Chunks that wait for the disk, in bytes; who brings more waits. It keeps a disk busy that writes 1 GB/s and takes 10 ms for an fsync,
-/// several times over.
+/// Maximum bytes of chunks queued for writing. Further writers wait. This is several times what
+/// saturates a disk with 1 GB/s throughput and 10 ms fsyncs.
 pub const CHUNK_QUEUE_BYTES_MAX: usize = 64 * 1024 * 1024;
-/// What a small chunk counts there: the memory that it takes beside its bytes, so that no more than 16 384 wait.
+/// Minimum size charged for a queued chunk. Accounts for per-chunk memory overhead and limits the
+/// queue to 16,384 chunks.
 pub const CHUNK_QUEUE_BYTES_MIN: usize = 4 * 1024;
-/// Chunks that share one fsync, in bytes (a single larger one still goes): as [`COMMIT_BATCH_BYTES_MAX`].
+/// Maximum bytes of chunks that share one fsync, unless a single chunk is larger. Equals
+/// [`COMMIT_BATCH_BYTES_MAX`].
 pub const CHUNK_BATCH_BYTES_MAX: usize = COMMIT_BATCH_BYTES_MAX;
-/// Their number. Their entries in the index then have less than [`TRIM_BYTES_MAX`], so that chunks can be moved while the disk is full.
+/// Maximum number of chunks that share one fsync. Keeps their index entries under
+/// [`TRIM_BYTES_MAX`], so chunks can be moved while the disk is full.
 pub const CHUNK_BATCH_MAX: usize = 128;
-/// How long chunks wait at most, in microseconds, for those that usually come with them: a quarter of an fsync, where that is less. Without
-/// that, writers would split into two groups that wait for each other's fsync.
+/// Maximum time that a chunk batch waits for more chunks, in microseconds. The wait is also capped
+/// at a quarter of the fsync latency. Without it, writers would split into two groups that wait for
+/// each other's fsync.
 pub const CHUNK_GATHERING_US_MAX: u64 = 1000;
-/// Reads of chunks at a time: each has a file open and a thread, and as many keep any disk busy.
+/// Maximum number of concurrent chunk reads. Each uses a file descriptor and a thread, and this
+/// many saturate any disk.
 pub const CHUNK_READS_MAX: usize = 32;
-/// Entries of the index of chunks that are read at a time: a millisecond's work.
+/// Number of chunk index entries read per page: about a millisecond of work.
 pub const CHUNK_PAGE_MAX: usize = 1024;
-/// Chunks that are removed at a time. Each is looked for in the index and among the references, for some microseconds, and meanwhile no
-/// chunk is written.
+/// Maximum number of chunks removed per batch. Each needs a few microseconds of index and reference
+/// lookups, during which chunk writes are blocked.
 pub const CHUNK_REMOVALS_MAX: usize = 64;
-/// Segments in which one compaction makes room: 2 GiB of them.
+/// Maximum number of segments per compaction, totaling 2 GiB.
 pub const CHUNK_COMPACTION_SEGMENTS_MAX: usize = 8;
-/// Chunks that one compaction moves: 5 MB of places in the index, which are in memory meanwhile. Chunks are large, but for the last one of
-/// an object, so that these segments hardly have as many.
+/// Maximum number of chunks that one compaction moves. Their locations take 5 MB of memory. The
+/// limit is rarely reached, because only the last chunk of an object is small.
 pub const CHUNK_COMPACTION_MOVES_MAX: u64 = 65_536;
-/// Those of them that are on their way at a time: they share an fsync, and leave most of each batch to clients.
+/// Maximum number of in-flight chunk moves during compaction. They share an fsync and leave most of
+/// each batch to clients.
 pub const CHUNK_MOVES_MAX: usize = 16;
-/// Places of damaged chunks that are remembered. Over it a chunk counts as there until it is read again.
+/// Maximum number of corrupt chunk locations that are tracked. Beyond this, a corrupt chunk counts
+/// as present until it is read again.
 pub const CHUNK_DAMAGES_MAX: usize = 65_536;
 
-/// Log lines that wait for whoever reads standard error; later ones are lost. A node with trouble on all sides writes some tens a
-/// second, so this is minutes, and about a megabyte.
+/// Maximum number of log lines queued for standard error. Further lines are dropped. A node with
+/// many failures logs tens of lines per second, so this covers minutes and takes about a megabyte.
 pub const LOG_LINES_WAITING_MAX: usize = 8192;
 
-/// Size and number of the storage engine's own diagnostic logs (`LOG`, `LOG.old.*`).
+/// Maximum size of one of the storage engine's diagnostic log files (`LOG`, `LOG.old.*`).
 pub const STORE_LOG_FILE_BYTES_MAX: usize = 16 * 1024 * 1024;
-/// See [`STORE_LOG_FILE_BYTES_MAX`].
+/// Maximum number of the storage engine's diagnostic log files.
 pub const STORE_LOG_FILES_MAX: usize = 4;
 
 /// Bytes charged to the owner of a chunk in addition to its length, for the record header and the

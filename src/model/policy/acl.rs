@@ -1,4 +1,5 @@
-//! Access control lists of S3: whom a bucket and its objects let in, besides roles and policies. They allow, and deny nothing.
+//! S3 access control lists (ACLs) for buckets and objects. ACLs grant access in addition to roles
+//! and policies, and never deny it.
 
 use serde::{Deserialize, Serialize};
 
@@ -6,7 +7,7 @@ use crate::model::access::{AccessKeyId, Principal};
 use crate::model::bucket::{self, Bucket};
 use crate::model::policy::{Asker, ConditionKey, Permission};
 
-/// What a list gives.
+/// A permission that an ACL can grant.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum AclRight {
     Read,
@@ -17,7 +18,7 @@ pub enum AclRight {
 }
 
 impl AclRight {
-    /// All, in the order in which S3 has them.
+    /// All rights, in S3's order.
     pub const ALL: [Self; 5] = [
         Self::Read,
         Self::Write,
@@ -26,7 +27,7 @@ impl AclRight {
         Self::FullControl,
     ];
 
-    /// As S3 calls it.
+    /// Returns the S3 name of the right.
     #[must_use]
     pub fn name(self) -> &'static str {
         match self {
@@ -39,28 +40,29 @@ impl AclRight {
     }
 }
 
-/// Whom a list means. Those of S3 have them in this order.
+/// The recipient of an ACL grant. Variants are in the order in which S3 lists grants.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum Grantee {
-    /// Also who shows no key.
+    /// All clients, including anonymous clients.
     Everybody,
-    /// Who shows one, of whatever tenant.
+    /// Any client with an access key, from any tenant.
     KeyHolders,
-    /// It is only said: what they may do, their keys say.
+    /// The bucket owner. This grant is informational, because the owner's access keys determine its
+    /// permissions.
     BucketOwner,
     Key(AccessKeyId),
 }
 
-/// The list of a bucket or of an object.
+/// The ACL of a bucket or an object.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Acl {
-    /// The key whose object it is; none where that is the bucket's owner.
+    /// The access key that owns the object, or `None` for the bucket owner.
     pub owner: Option<AccessKeyId>,
     pub grants: Vec<(AclRight, Grantee)>,
 }
 
 impl Default for Acl {
-    /// Lets nobody in.
+    /// Returns the private ACL, which grants no additional access.
     fn default() -> Self {
         Self {
             owner: None,
@@ -70,20 +72,20 @@ impl Default for Acl {
 }
 
 impl Acl {
-    /// Reads one as it is stored. One that this version cannot read lets nobody in, as where there is none.
+    /// Parses a stored ACL. A missing or unparsable ACL is treated as private.
     #[must_use]
     pub fn read(text: Option<&str>) -> Self {
         let read = text.and_then(|text| serde_json::from_str(text).ok());
         read.unwrap_or_default()
     }
 
-    /// As it is stored.
+    /// Serializes the ACL for storage.
     #[must_use]
     pub fn text(&self) -> String {
         serde_json::to_string(self).expect("an ACL contains only strings and numbers")
     }
 
-    /// Whether it lets in more than single keys.
+    /// Returns whether the ACL grants access to all clients or to all authenticated clients.
     #[must_use]
     pub fn is_public(&self) -> bool {
         let mut grants = self.grants.iter();
@@ -103,20 +105,20 @@ impl Acl {
     }
 }
 
-/// Whose list gives a permission.
+/// The resource whose ACL can grant a permission.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum ListOf {
     Bucket,
     Object,
 }
 
-/// The list that gives a permission, and the right that it takes there; none of what no list gives.
+/// Returns the ACL and right that grant `permission`, or `None` if ACLs cannot grant it.
 fn needed(permission: Permission) -> Option<(ListOf, AclRight)> {
     Some(match permission {
         Permission::ListBucket | Permission::ListBucketVersions | Permission::ListBucketMultipartUploads => {
             (ListOf::Bucket, AclRight::Read)
         }
-        // Old versions are for those whose bucket it is.
+        // Deleting specific versions is reserved for the bucket owner.
         Permission::PutObject
         | Permission::DeleteObject
         | Permission::ListMultipartUploadParts
@@ -131,7 +133,8 @@ fn needed(permission: Permission) -> Option<(ListOf, AclRight)> {
 }
 
 impl Permission {
-    /// Whether the list of an object can give it, which has to be read first.
+    /// Returns whether an object's ACL can grant this permission, in which case the ACL must be
+    /// read before authorization.
     #[must_use]
     pub fn is_given_by_objects(self) -> bool {
         needed(self).is_some_and(|(list_of, _)| list_of == ListOf::Object)
@@ -139,10 +142,12 @@ impl Permission {
 }
 
 impl Asker<'_> {
-    /// Whether a list lets them do it. That of an object comes with the request, as its tags do.
+    /// Returns whether an ACL grants `permission` to the requester. An object's ACL is passed in
+    /// the request context, like its tags.
     pub(super) fn is_listed(&self, permission: Permission, bucket: &Bucket) -> bool {
         let permission = match (permission, self.context.permission) {
-            // Who may write by the list of the bucket says what is said of his object when he writes it.
+            // Write access through the bucket ACL includes setting the object's ACL and tags during
+            // the upload.
             (Permission::PutObjectAcl | Permission::PutObjectTagging, Some(Permission::PutObject)) => {
                 Permission::PutObject
             }
@@ -223,7 +228,7 @@ mod tests {
         }
     }
 
-    /// Whether somebody may do something with an object that has a list.
+    /// Returns whether `principal` has `permission` on an object with the given ACL.
     fn may(
         principal: Principal,
         permission: Permission,

@@ -1,4 +1,4 @@
-//! Conditions of statements: what they can look at, and how they compare it.
+//! Condition keys and operators of policy statements.
 
 use std::cmp::Ordering;
 use std::net::IpAddr;
@@ -10,37 +10,40 @@ use crate::model::network::IpNetwork;
 use crate::model::policy::pattern::{Pattern, lower_case};
 use crate::model::policy::{Permission, Question};
 
-/// Something that conditions can look at. The order is sent between nodes: append only.
+/// A request attribute that conditions can test. Variant order is part of the wire format, so only
+/// append new variants.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ConditionKey {
-    /// The address from which a node gets the request: behind a balancer that of the balancer.
+    /// The client's address as seen by the node. Behind a load balancer, this can be the load
+    /// balancer's address.
     SourceIp,
-    /// `true` where the node gets it with TLS, else `false`.
+    /// `true` if the request arrived over TLS, otherwise `false`.
     SecureTransport,
-    /// Known without being said, as the next two.
+    /// The current time. Like `EpochTime` and `Username`, it is computed during evaluation and is
+    /// not stored in the request context.
     CurrentTime,
     EpochTime,
     Username,
     UserAgent,
     Referer,
-    /// `prefix` of a listing, as the client gives it; the next two in the same way.
+    /// The `prefix` parameter of a listing, as sent by the client.
     Prefix,
     Delimiter,
     MaxKeys,
-    /// `x-amz-acl`, and the headers that the next three are called by.
+    /// The `x-amz-acl` header.
     Acl,
-    /// As `BUCKET/KEY`.
+    /// The `x-amz-copy-source` header, in the form `BUCKET/KEY`.
     CopySource,
     MetadataDirective,
     ServerSideEncryption,
     VersionId,
-    /// The names of all tags that the request gives an object, each a value.
+    /// The names of all tags that the request sets on an object. This key is multivalued.
     RequestObjectTagKeys,
-    /// A tag that the request gives an object.
+    /// A tag that the request sets on an object.
     RequestObjectTag(String),
-    /// A tag that the object has.
+    /// A tag on the existing object.
     ExistingObjectTag(String),
-    /// The access control list that the object has, which no condition can name.
+    /// The ACL of the existing object. For internal use, and not available to conditions.
     ObjectAcl,
 }
 
@@ -54,8 +57,8 @@ impl ConditionKey {
         )
     }
 
-    /// The key of a name, in which letters may be large or small, and how operators begin that can compare it: with others nothing would ever
-    /// fit.
+    /// Parses a case-insensitive condition key. Also returns the space-separated prefixes of the
+    /// operators that apply to the key, because any other operator could never match.
     fn parse(name: &str) -> Option<(Self, &'static str)> {
         const TAG: &str = "String Numeric Date Bool";
         let (service, rest) = name.split_once('/').unwrap_or((name, ""));
@@ -86,39 +89,42 @@ impl ConditionKey {
     }
 }
 
-/// What conditions can look at in a request, besides who asks for what and when. AWS calls it the request context.
+/// The request context, in AWS terms: the attributes available to conditions in addition to the
+/// principal, resource and time.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RequestContext {
-    /// What S3 was asked for, of which a request may be only a part: deleting an object begins with a look at it.
+    /// The action of the originating S3 request. An internal request may be only one step of it.
+    /// For example, deleting an object starts by reading it.
     pub permission: Option<Permission>,
-    /// Where a key has several values, one after the other.
+    /// Values by condition key. A multivalued key has one entry per value.
     pub values: Vec<(ConditionKey, String)>,
 }
 
-/// An operator, what it looks at, and what it compares that with.
+/// A policy condition: an operator, a condition key and the values to compare against.
 #[derive(Debug)]
 pub(super) struct Condition {
     key: ConditionKey,
     quantifier: Quantifier,
     is_negated: bool,
-    /// It holds where there is nothing to look at.
+    /// Whether the condition holds when the key is absent (the `IfExists` suffix).
     if_exists: bool,
     test: Test,
 }
 
-/// How many of several values must be as the test says.
+/// Determines how many of a key's values must match.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Quantifier {
-    /// There is one at most.
+    /// The key has at most one value.
     One,
     Any,
     All,
 }
 
-/// What one value is compared with. Any of what is listed will do.
+/// The comparison applied to one request value. It succeeds if any listed value matches.
 #[derive(Debug)]
 enum Test {
-    /// Whether there is to be none.
+    /// The `Null` operator. `true` requires the key to be absent, and `false` requires it to be
+    /// present.
     Missing(bool),
     Text {
         patterns: Vec<Pattern>,
@@ -129,13 +135,16 @@ enum Test {
         is_time: bool,
         is_met: fn(Ordering) -> bool,
     },
-    /// Addresses, and how many of their first bits count.
+    /// Matches addresses in any of these networks.
     Network(Vec<IpNetwork>),
 }
 
 impl Condition {
+    /// Parses one condition.
+    ///
     /// # Errors
-    /// For what is not known: a condition that nobody looks at would allow too much.
+    /// Fails on an unknown or invalid operator, key or value, because ignoring a condition could
+    /// grant too much access.
     pub(super) fn parse(operator: &str, key: &str, values: &[String]) -> Result<Self, String> {
         let (quantifier, name) = match operator.split_once(':') {
             Some(("ForAnyValue", name)) => (Quantifier::Any, name),
@@ -174,7 +183,7 @@ impl Condition {
         })
     }
 
-    /// See [`Policy::looks_at_tags`](crate::model::policy::Policy::looks_at_tags).
+    /// Returns whether the condition tests a tag of the existing object.
     pub(super) fn looks_at_tags(&self) -> bool {
         matches!(self.key, ConditionKey::ExistingObjectTag(_))
     }
@@ -183,15 +192,16 @@ impl Condition {
         self.key.describes_new_object()
     }
 
-    /// Whether it holds for some alone, whatever everybody else may say of himself.
+    /// Returns whether the condition limits access to specific clients, using an attribute that
+    /// other clients cannot forge.
     pub(super) fn tells_who(&self) -> bool {
         let is_of_some = match &self.test {
-            // As S3 has it: in larger networks is everybody.
+            // As in S3, broader networks count as public.
             Test::Network(networks) => networks.iter().all(|network| match network.address {
                 IpAddr::V4(_) => network.prefix_bits >= 8,
                 IpAddr::V6(_) => network.prefix_bits >= 32,
             }),
-            // What stands for several may stand for all.
+            // A pattern with wildcards or variables could match every user.
             Test::Text { patterns, .. } => {
                 self.key == ConditionKey::Username && patterns.iter().all(Pattern::is_fixed)
             }
@@ -200,7 +210,8 @@ impl Condition {
         is_of_some && !self.is_negated && !self.if_exists && self.quantifier != Quantifier::All
     }
 
-    /// Whether it holds; none where nobody can tell, such as of a number that is none.
+    /// Evaluates the condition. Returns `None` if a request value cannot be compared, such as a
+    /// malformed number.
     pub(super) fn holds(&self, question: &Question<'_>) -> Option<bool> {
         let values = question.values(&self.key);
         if values.is_empty() {
@@ -213,7 +224,7 @@ impl Condition {
         }
         let mut fitting = 0;
         for value in &values {
-            // `>`: exactly the limit is read.
+            // `>`: the limit is inclusive.
             if value.len() > limits::POLICY_VALUE_BYTES_MAX {
                 return None;
             }
@@ -228,7 +239,7 @@ impl Condition {
 }
 
 impl Test {
-    /// The test of an operator; none if there is no such operator.
+    /// Builds the comparison for an operator. Returns `None` if the operator is unknown.
     fn parse(operator: &str, values: &[String]) -> Result<Option<Self>, String> {
         let texts = |has_wildcards: bool, ignores_case: bool| -> Result<Option<Self>, String> {
             let patterns = values.iter().map(|value| match ignores_case {
@@ -295,7 +306,7 @@ impl Test {
         }))
     }
 
-    /// Whether a value is as it says; none if it is of another kind.
+    /// Returns whether `value` matches, or `None` if it cannot be parsed as the expected type.
     fn fits(&self, value: &str, question: &Question<'_>) -> Option<bool> {
         let (username, steps) = (question.username.as_deref(), question.steps);
         Some(match self {
@@ -327,13 +338,14 @@ impl Test {
     }
 }
 
-/// A number, or a time as the seconds since 1970.
+/// Parses a number, or a time as seconds since the Unix epoch.
 fn read_amount(text: &str, is_time: bool) -> Option<f64> {
     let number = text.parse().ok().filter(|number: &f64| number.is_finite());
     number.or_else(|| is_time.then(|| seconds(text)).flatten())
 }
 
-/// The seconds from 1970 to `2026-01-31T00:00:00Z`, or to the beginning of `2026-01-31`.
+/// Parses a time such as `2026-01-31T00:00:00Z`, or a date such as `2026-01-31`, into seconds since
+/// the Unix epoch.
 fn seconds(text: &str) -> Option<f64> {
     let (date, time) = text.split_once('T').unwrap_or((text, "00:00:00Z"));
     let [year, month, day] = three(date, '-')?;
@@ -342,7 +354,8 @@ fn seconds(text: &str) -> Option<f64> {
     if !is_date || hour > 23 || minute > 59 || second > 59 {
         return None;
     }
-    // Years that begin in March have their leap day at the end, and months of 30.6 days before it.
+    // Start the year in March, so that the leap day comes last and the preceding months average
+    // 30.6 days.
     let (year, month) = if month > 2 {
         (year, month - 3)
     } else {
@@ -350,7 +363,7 @@ fn seconds(text: &str) -> Option<f64> {
     };
     let leap_days = year / 4 - year / 100 + year / 400;
     let days = 365 * year + leap_days + (306 * month + 5) / 10 + day - 1;
-    // As many had passed when 1970 began.
+    // Subtract the number of days before the Unix epoch.
     let days = days - 719_468;
     Some(f64::from(days) * 86_400.0 + f64::from(hour * 3600 + minute * 60 + second))
 }

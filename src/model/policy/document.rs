@@ -1,5 +1,5 @@
-//! Policies as people write them. Strict: what is not known is refused when a policy is stored. An element that nobody looks at would allow too
-//! much, or deny too little.
+//! Strict parser for JSON policy documents. Unknown elements are rejected when a policy is stored,
+//! because ignoring them could allow too much or deny too little.
 
 use std::fmt;
 use std::marker::PhantomData;
@@ -17,7 +17,7 @@ use crate::model::policy::pattern::Pattern;
 use crate::model::policy::permission::PermissionSet;
 use crate::model::policy::{Decision, Named, Policy, Principals, Statement};
 
-/// Why a policy is none.
+/// An invalid policy document.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum PolicyError {
     #[error("the document is {0} bytes, which exceeds the limit of {max}", max = limits::POLICY_BYTES_MAX)]
@@ -26,7 +26,7 @@ pub enum PolicyError {
     Document(String),
     #[error("statement {number}: {why}")]
     Statement {
-        /// Counted from 1.
+        /// One-based index of the statement.
         number: usize,
         why: String,
     },
@@ -39,7 +39,7 @@ struct Document<'a> {
     version: Version,
     #[expect(dead_code, reason = "informational label that does not affect evaluation")]
     id: Option<String>,
-    /// One, or a list of them.
+    /// A single statement or an array of statements.
     #[serde(borrow)]
     statement: &'a RawValue,
 }
@@ -67,12 +67,13 @@ struct StatementDocument<'a> {
     not_action: Option<Texts>,
     resource: Option<Texts>,
     not_resource: Option<Texts>,
-    /// By operator, then by what that looks at. Null would be no condition, where somebody has meant one.
+    /// Conditions by operator and then by key. JSON `null` is rejected, because it would silently
+    /// drop an intended condition.
     #[serde(default)]
     condition: Entries<Entries<Texts>>,
 }
 
-/// `{"AWS": …}`.
+/// A principal element of the form `{"AWS": …}`.
 #[derive(serde::Deserialize)]
 #[serde(deny_unknown_fields)]
 struct NamedPrincipals {
@@ -80,14 +81,14 @@ struct NamedPrincipals {
     aws: Texts,
 }
 
-/// Reads the policy of a key, or that of a bucket.
+/// Parses a bucket policy, or an access key policy if `bucket` is `None`.
 pub(super) fn parse(text: &str, bucket: Option<&Namespace>) -> Result<Policy, PolicyError> {
-    // `>`: exactly the limit is allowed.
+    // `>`: the limit is inclusive.
     if text.len() > limits::POLICY_BYTES_MAX {
         return Err(PolicyError::TooLarge(text.len()));
     }
     let document: Document<'_> = object(text).map_err(PolicyError::Document)?;
-    // AWS takes them for ordinary text then, which nothing is equal to.
+    // In this version AWS treats variables as literal text, which would never match.
     if document.version == Version::WithoutVariables && text.contains("${") {
         let why = "policy variables require \"Version\": \"2012-10-17\"";
         return Err(PolicyError::Document(why.to_owned()));
@@ -102,7 +103,7 @@ pub(super) fn parse(text: &str, bucket: Option<&Namespace>) -> Result<Policy, Po
     let statements = statements.into_iter().enumerate().map(|(place, document)| {
         parse_statement(document, bucket).map_err(|why| PolicyError::Statement {
             number: place + 1,
-            // Serde counts lines from the beginning of the statement, which nobody sees.
+            // Drop serde's line number, which is relative to the statement and would mislead.
             why: why.split(" at line ").next().unwrap_or_default().to_owned(),
         })
     });
@@ -128,7 +129,7 @@ fn parse_statement(document: &RawValue, bucket: Option<&Namespace>) -> Result<St
                 "an access key policy always applies to the key's holder: remove Principal".to_owned(),
             );
         }
-        // Strangers among them.
+        // This would also allow anonymous clients.
         (None, Some(_)) if effect == Decision::Allow => {
             return Err(
                 "Allow with NotPrincipal would grant access to everyone else: list the intended \
@@ -168,7 +169,8 @@ fn parse_statement(document: &RawValue, bucket: Option<&Namespace>) -> Result<St
     })
 }
 
-/// One of two elements, such as `Action` and `NotAction`, and whether it is the second.
+/// Requires exactly one of an element and its negation, such as `Action` and `NotAction`. Returns
+/// the value and whether it is negated.
 fn one_of<T>(name: &str, named: Option<T>, excluded: Option<T>) -> Result<(T, bool), String> {
     match (named, excluded) {
         (Some(named), None) => Ok((named, false)),
@@ -203,7 +205,8 @@ fn parse_principals(document: &RawValue, is_excluded: bool) -> Result<Principals
     })
 }
 
-/// In the words of AWS, whose accounts are tenants here, and whose users are keys.
+/// Parses a principal in AWS syntax. AWS accounts correspond to tenants, and AWS users to access
+/// keys.
 fn parse_principal(name: &str) -> Option<Named> {
     let Some(name) = name.strip_prefix("arn:aws:iam::") else {
         let key = AccessKeyId::parse(name);
@@ -222,12 +225,12 @@ fn parse_principal(name: &str) -> Option<Named> {
     is_known.then_some(Named { tenant, key })
 }
 
-/// Refuses names that nothing has.
+/// Rejects resource names that can never match.
 fn check_resource(name: &str, bucket: Option<&Namespace>) -> Result<(), String> {
     if let Some(bucket) = bucket {
         let bucket = bucket.plain_name();
         let rest = name.strip_prefix("arn:aws:s3:::");
-        // Of any bucket it means only this one.
+        // A wildcard bucket name refers only to this bucket.
         let rest = rest.and_then(|rest| rest.strip_prefix('*').or_else(|| rest.strip_prefix(bucket)));
         return match rest.map(|rest| rest.chars().next()) {
             Some(None | Some('/' | '*')) => Ok(()),
@@ -239,7 +242,7 @@ fn check_resource(name: &str, bucket: Option<&Namespace>) -> Result<(), String> 
     }
     let begins = ["arn:aws:s3::", "arn:atoll::"];
     let rest = begins.iter().find_map(|begin| name.strip_prefix(*begin));
-    // Between the last two colons is the tenant.
+    // The tenant is the field between the last two colons.
     let has_tenant = |rest: &str| rest.split('/').next().is_some_and(|first| first.contains(':'));
     if name == "*" || rest.is_some_and(has_tenant) {
         return Ok(());
@@ -249,7 +252,7 @@ fn check_resource(name: &str, bucket: Option<&Namespace>) -> Result<(), String> 
     ))
 }
 
-/// Serde alone would take a list of the values for an object, too.
+/// Deserializes a JSON object. By default, serde would also accept an array of the field values.
 fn object<'a, T: Deserialize<'a>>(text: &'a str) -> Result<T, String> {
     if !text.trim_start().starts_with('{') {
         return Err("expected an object".to_owned());
@@ -257,7 +260,7 @@ fn object<'a, T: Deserialize<'a>>(text: &'a str) -> Result<T, String> {
     serde_json::from_str(text).map_err(|error| error.to_string())
 }
 
-/// A text, or a list of at least one. Numbers, `true` and `false` are texts, too.
+/// A string or a non-empty array of strings. Numbers and Booleans are converted to strings.
 struct Texts(Vec<String>);
 
 impl<'de> Deserialize<'de> for Texts {
@@ -278,7 +281,8 @@ impl<'de> Deserialize<'de> for Texts {
     }
 }
 
-/// The members of an object, each once: serde alone would take the last of two with one name.
+/// The members of a non-empty JSON object. Rejects duplicate names, where serde would keep the last
+/// value.
 struct Entries<T>(Vec<(String, T)>);
 
 impl<T> Default for Entries<T> {

@@ -1,4 +1,4 @@
-//! Tests of what is refused as a policy, and what whoever has written it is told.
+//! Tests that invalid policy documents are rejected with helpful messages.
 
 use super::policy_test::{EVERYTHING, policy_text};
 use super::*;

@@ -1,7 +1,9 @@
-//! Policies in the language of AWS: what a key may do of what its role allows, and who may do what with a bucket.
+//! Policies in the AWS IAM policy language. Access key policies narrow what a key's role allows,
+//! and bucket policies control access to a bucket.
 //!
-//! What is denied anywhere is denied. `document` refuses what is not known, so that nothing is looked at here that somebody has meant in another way;
-//! a condition that cannot be decided denies and does not allow.
+//! An explicit deny in any policy wins. The `document` parser rejects unknown elements, so
+//! evaluation cannot misinterpret a policy. A condition that cannot be evaluated fails closed: it
+//! matches in `Deny` statements and not in `Allow` statements.
 
 mod acl;
 mod condition;
@@ -33,7 +35,7 @@ pub use condition::{ConditionKey, RequestContext};
 pub use document::PolicyError;
 pub use permission::Permission;
 
-/// A policy. Copies share what it says.
+/// A parsed policy. Clones share the underlying data.
 #[derive(Debug, Clone)]
 pub struct Policy {
     text: Arc<str>,
@@ -43,11 +45,11 @@ pub struct Policy {
 #[derive(Debug)]
 struct Statement {
     effect: Decision,
-    /// None in the policy of a key, which is about whoever has the key.
+    /// `None` in an access key policy, which applies to the key's holder.
     principals: Option<Principals>,
     permissions: PermissionSet,
     resources: Vec<Pattern>,
-    /// It is about all but these.
+    /// Whether the statement applies to all resources except those listed (`NotResource`).
     excludes_resources: bool,
     conditions: Vec<Condition>,
 }
@@ -55,18 +57,19 @@ struct Statement {
 #[derive(Debug)]
 struct Principals {
     named: Vec<Named>,
-    /// All but these are meant.
+    /// Whether the statement applies to all principals except those listed (`NotPrincipal`).
     is_excluded: bool,
 }
 
-/// All who are as it says: with nothing said everybody, strangers among them.
+/// Matches principals by tenant and access key. With neither set, it matches all clients, including
+/// anonymous clients.
 #[derive(Debug)]
 struct Named {
     tenant: Option<Tenant>,
     key: Option<AccessKeyId>,
 }
 
-/// What a policy says of a request. Of several the greatest counts.
+/// The result of evaluating a policy. When results are combined, the greatest variant wins.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Deserialize)]
 enum Decision {
     #[serde(skip_deserializing)]
@@ -75,17 +78,17 @@ enum Decision {
     Deny,
 }
 
-/// What somebody wants to do, and with what.
+/// An action and the resource on which it is to be authorized.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Asked<'a> {
     pub permission: Permission,
     pub resource: Resource<'a>,
-    /// The record or object. Of a listing of records what their keys begin with.
+    /// Key of the record or object, or the key prefix for a record listing.
     pub key: Option<&'a str>,
 }
 
 impl<'a> Asked<'a> {
-    /// Something that is done with a namespace or bucket, or with what is in it.
+    /// Creates a request for an action on a namespace or bucket, or on a key within it.
     #[must_use]
     pub fn of(permission: Permission, namespace: &'a Namespace, key: Option<&'a str>) -> Self {
         Self {
@@ -95,7 +98,8 @@ impl<'a> Asked<'a> {
         }
     }
 
-    /// The name that it has in a policy whose writer is of this tenant, who does not name his own.
+    /// Returns the resource's ARN as written in a policy of the tenant `writer`. The tenant field
+    /// is empty for that tenant's own resources.
     fn name_for(&self, writer: Option<&str>) -> String {
         let service = if self.permission.is_of_s3() {
             "arn:aws:s3"
@@ -110,33 +114,36 @@ impl<'a> Asked<'a> {
             Some((owner, name)) => (Some(owner), name),
             None => (None, namespace),
         };
-        // `_`: of the cluster itself, where that is not the writer's.
+        // `_` denotes a cluster-level resource in a tenant's policy.
         let owner = if owner == writer { "" } else { owner.unwrap_or("_") };
         let key = self.key.map(|key| format!("/{key}")).unwrap_or_default();
         format!("{service}::{owner}:{name}{key}")
     }
 }
 
-/// Whoever wants to do it.
+/// The principal and context for which requests are authorized.
 #[derive(Debug)]
 pub struct Asker<'a> {
     pub principal: Principal,
-    /// What they may do, whatever buckets say; none is nothing.
+    /// The requester's permissions, independent of bucket policies and ACLs. `None` grants nothing.
     pub grant: Option<&'a Grant>,
     pub context: &'a RequestContext,
     pub now: WallTime,
-    /// How much may still be compared for them: [`POLICY_STEPS_MAX`](crate::model::limits::POLICY_STEPS_MAX) at first.
+    /// Remaining evaluation budget, initially
+    /// [`POLICY_STEPS_MAX`](crate::model::limits::POLICY_STEPS_MAX).
     pub steps: Cell<u32>,
 }
 
 impl Asker<'_> {
-    /// Whether they may do it: by role and policies of their key, or by the policy of the bucket that it is about.
+    /// Returns whether the request is allowed by the access key's role and policies, or by the
+    /// bucket policy.
     #[must_use]
     pub fn may(&self, asked: &Asked<'_>, of_bucket: Option<&Policy>) -> bool {
         self.may_use(asked, &Bucket::default(), of_bucket)
     }
 
-    /// The same where the bucket also has access control lists, which may let them in, and a public access block.
+    /// Returns whether the request is allowed, considering the access key and the bucket's policy,
+    /// ACLs and Block Public Access settings.
     #[must_use]
     pub fn may_use(&self, asked: &Asked<'_>, bucket: &Bucket, policy: Option<&Policy>) -> bool {
         let by_key = self.by_key(asked);
@@ -144,7 +151,7 @@ impl Asker<'_> {
         if by_key.max(by_bucket) == Decision::Deny {
             return false;
         }
-        // How a bucket is configured is for admins, whatever its policy says.
+        // A bucket policy cannot grant admin actions such as configuring the bucket.
         let is_let_in = by_bucket == Decision::Allow && asked.permission.role() < Role::Admin;
         let is_kept_out = || {
             let is_public = policy.is_some_and(Policy::is_public);
@@ -153,7 +160,8 @@ impl Asker<'_> {
         by_key == Decision::Allow || (is_let_in && !is_kept_out()) || self.is_listed(asked.permission, bucket)
     }
 
-    /// Whether the policy of a temporary key lets them do it. No bucket makes up for what that leaves out, as it does for the policy of a key.
+    /// Returns whether the session policy of temporary credentials allows the request. A bucket can
+    /// grant actions that an access key policy omits, but not actions that a session policy omits.
     #[must_use]
     pub fn is_within(&self, asked: &Asked<'_>, policy: &Policy) -> bool {
         let tenant = self.grant.and_then(|grant| grant.tenant);
@@ -161,7 +169,8 @@ impl Asker<'_> {
         policy.evaluate(&question) == Decision::Allow
     }
 
-    /// Whether they have no key of the tenant whose bucket it is.
+    /// Returns whether the requester has no access key, or belongs to a tenant that does not own
+    /// the bucket.
     fn is_outsider(&self, asked: &Asked<'_>) -> bool {
         let (Resource::Namespace(bucket), Principal::Key(_)) = (asked.resource, self.principal) else {
             return true;
@@ -170,7 +179,7 @@ impl Asker<'_> {
         tenant.is_some_and(|tenant| bucket.name_in(tenant).is_none())
     }
 
-    /// All must allow it, the role and each policy.
+    /// Evaluates the access key's permissions. The role and every policy must allow the request.
     fn by_key(&self, asked: &Asked<'_>) -> Decision {
         let Some(grant) = self.grant else {
             return Decision::Silent;
@@ -180,7 +189,7 @@ impl Asker<'_> {
             false => Decision::Silent,
         };
         let policies: &[Policy] = match asked.resource {
-            // Lists show only what whoever asks may look at.
+            // Tenant-wide listings are filtered to the entries that the requester may access.
             Resource::Tenant => &[],
             Resource::Cluster | Resource::Namespace(_) => &grant.policies,
         };
@@ -202,7 +211,7 @@ impl Asker<'_> {
         let Resource::Namespace(bucket) = asked.resource else {
             return Decision::Silent;
         };
-        // Else it could lock out all who can change it.
+        // Otherwise a bucket policy could lock out everyone who can change it.
         if is_about_policy {
             return Decision::Silent;
         }
@@ -227,19 +236,19 @@ impl Asker<'_> {
     }
 }
 
-/// A request as a policy sees it.
+/// The inputs for evaluating one policy against one request.
 struct Question<'a> {
     principal: Principal,
-    /// The id of their key, which is given once. What people call a key is not.
+    /// The requester's access key ID, which is unique, unlike the key's display name.
     username: Option<String>,
-    /// That of their key, if it has one.
+    /// The tenant of the requester's access key, if any.
     tenant: Option<Tenant>,
     permission: Permission,
     resource: String,
     context: &'a RequestContext,
-    /// Since 1970.
+    /// Current time in seconds since the Unix epoch.
     seconds: String,
-    /// See [`Asker::steps`].
+    /// Remaining evaluation budget, shared with [`Asker::steps`].
     steps: &'a Cell<u32>,
 }
 
@@ -257,23 +266,24 @@ impl Question<'_> {
 }
 
 impl Policy {
-    /// Reads the policy of a key.
+    /// Parses an access key policy.
     ///
     /// # Errors
-    /// [`PolicyError`], also for what is not known.
+    /// Returns [`PolicyError`] if the document is invalid or contains unknown elements.
     pub fn of_key(text: &str) -> Result<Self, PolicyError> {
         document::parse(text, None)
     }
 
-    /// Reads the policy of a bucket, which says whom it means, and is about this bucket alone.
+    /// Parses a bucket policy, which must specify principals and may only refer to `bucket`.
     ///
     /// # Errors
-    /// As [`Self::of_key`].
+    /// Returns `PolicyError` if the document is invalid or contains unknown elements.
     pub fn of_bucket(text: &str, bucket: &Namespace) -> Result<Self, PolicyError> {
         document::parse(text, Some(bucket))
     }
 
-    /// What stands for the policy of a bucket that cannot be read: nobody may do anything.
+    /// Returns a policy that denies everything. Used in place of a bucket policy that cannot be
+    /// parsed.
     #[must_use]
     pub fn closed() -> Self {
         let everything = Statement {
@@ -290,13 +300,14 @@ impl Policy {
         }
     }
 
-    /// As somebody has written it.
+    /// Returns the original policy document.
     #[must_use]
     pub fn text(&self) -> &str {
         &self.text
     }
 
-    /// Whether it looks at tags that objects have: only then they need to be read before it is asked.
+    /// Returns whether a condition tests the tags of an existing object. The tags only need to be
+    /// read before evaluation in that case.
     #[must_use]
     pub fn looks_at_tags(&self) -> bool {
         let mut conditions = self.statements.iter().flat_map(|statement| &statement.conditions);
@@ -310,7 +321,7 @@ impl Policy {
         conditions.any(Condition::checks_new_object)
     }
 
-    /// Whether it lets everybody do something.
+    /// Returns whether the policy allows any action to all clients.
     #[must_use]
     pub fn is_public(&self) -> bool {
         let is_everybody = |named: &Named| named.tenant.is_none() && named.key.is_none();
@@ -332,7 +343,7 @@ impl Policy {
         let effects = applying.map(|statement| statement.effect);
         let decision = effects.max().unwrap_or(Decision::Silent);
         match question.steps.get() {
-            // What was not compared to its end may deny anything.
+            // The budget is exhausted, and an unevaluated statement could be a deny.
             0 => Decision::Deny,
             _ => decision,
         }
@@ -353,7 +364,7 @@ impl Statement {
             })
     }
 
-    /// Whether it is about whoever asks.
+    /// Returns whether the statement applies to the requesting principal.
     fn means(&self, question: &Question<'_>) -> bool {
         let Some(principals) = &self.principals else {
             return true;
@@ -382,7 +393,7 @@ impl Serialize for Policy {
     }
 }
 
-/// Only those of keys are stored so.
+/// Deserializes an access key policy. Bucket policies are not stored in this form.
 impl<'de> Deserialize<'de> for Policy {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         let text = Cow::<'de, str>::deserialize(deserializer)?;

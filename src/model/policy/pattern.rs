@@ -1,12 +1,13 @@
-//! Texts that others are compared with: `*` stands for any text, `?` for one character, and `${aws:username}` for whoever asks.
+//! Policy patterns. `*` matches any text, `?` matches one character, and `${aws:username}` expands
+//! to the requester's name.
 
 use std::cell::Cell;
 use std::iter;
 
-/// What stands for the name of whoever asks.
+/// The policy variable for the requester's name.
 const USERNAME: &str = "${aws:username}";
 
-/// A text with wildcards, or without.
+/// A string pattern with optional wildcard support.
 #[derive(Debug, Clone)]
 pub(super) struct Pattern {
     text: String,
@@ -21,10 +22,10 @@ enum Token {
 }
 
 impl Pattern {
-    /// Where it has no wildcards `*` and `?` are characters as all others.
+    /// Creates a pattern. If `has_wildcards` is `false`, `*` and `?` are literal characters.
     ///
     /// # Errors
-    /// For a variable that is not known: what it was to match would never be found.
+    /// Fails on an unknown variable, which could never match.
     pub(super) fn new(text: String, has_wildcards: bool) -> Result<Self, String> {
         for rest in text.split("${").skip(1) {
             let variable = rest.split_once('}').map(|(variable, _)| variable);
@@ -38,14 +39,14 @@ impl Pattern {
         Ok(Self { text, has_wildcards })
     }
 
-    /// Whether one text alone is as it says, whoever asks.
+    /// Returns whether the pattern matches exactly one string, regardless of the requester.
     pub(super) fn is_fixed(&self) -> bool {
         let mut tokens = self.tokens(&self.text);
         !self.text.contains(USERNAME) && tokens.all(|token| matches!(token, Token::Exactly(_)))
     }
 
-    /// Whether a text is as it says. What has the name of whoever asks in it is nobody's who has none. `steps` are left to find that out: it is not
-    /// found where none is left.
+    /// Returns whether `text` matches. A pattern with the username variable never matches if
+    /// `username` is `None`. Consumes the `steps` budget, and returns `false` once it is exhausted.
     pub(super) fn matches(
         &self,
         text: impl Iterator<Item = char> + Clone,
@@ -62,7 +63,7 @@ impl Pattern {
     fn tokens<'a>(&self, mut rest: &'a str) -> impl Iterator<Item = Token> + Clone + use<'a> {
         let has_wildcards = self.has_wildcards;
         iter::from_fn(move || {
-            // `${*}` is the character itself.
+            // An escape such as `${*}` is a literal character.
             let escaped = rest.strip_prefix("${").and_then(|rest| rest.split_once('}'));
             if let Some((character, behind)) = escaped {
                 rest = behind;
@@ -80,13 +81,14 @@ impl Pattern {
     }
 }
 
-/// Compares without regard to what each `*` could have taken but the last one: if that finds no place, none does.
+/// Matches a wildcard pattern, backtracking only to the most recent `*`. If that fails,
+/// backtracking to an earlier `*` cannot succeed either.
 fn is_match(
     mut pattern: impl Iterator<Item = Token> + Clone,
     mut text: impl Iterator<Item = char> + Clone,
     steps: &Cell<u32>,
 ) -> bool {
-    // What is behind the last `*`, and the text that it has left to that.
+    // The pattern after the most recent `*`, and the text that the `*` has not consumed.
     let mut behind_any = None;
     while let Some(fewer) = steps.get().checked_sub(1) {
         steps.set(fewer);
@@ -100,7 +102,7 @@ fn is_match(
             (Some(Token::One), Some(_)) => continue,
             (Some(Token::Exactly(expected)), Some(found)) if expected == found => continue,
             (None, None) => return true,
-            // Nor is there more when the `*` takes more.
+            // The text is exhausted, so extending the `*` cannot help.
             (Some(_), None) => return false,
             _ => {}
         }
@@ -115,7 +117,7 @@ fn is_match(
     false
 }
 
-/// A text in small letters.
+/// Converts characters to lowercase.
 pub(super) fn lower_case(text: impl Iterator<Item = char> + Clone) -> impl Iterator<Item = char> + Clone {
     text.flat_map(char::to_lowercase)
 }

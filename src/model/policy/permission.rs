@@ -1,4 +1,5 @@
-//! What policies allow and deny, by the names that AWS has for it. What AWS does not have begins with `atoll:`.
+//! The actions that policies allow and deny. S3 actions use their AWS names, and Atoll-specific
+//! actions start with `atoll:`.
 
 use std::cell::Cell;
 use std::fmt;
@@ -10,13 +11,13 @@ use crate::model::policy::pattern::{Pattern, lower_case};
 
 macro_rules! permissions {
     ($($service:literal $role:ident: $($name:ident)*;)*) => {
-        /// Something that may be done; AWS calls it an action. The order is sent between nodes: append only.
+        /// A policy action. Variant order is part of the wire format, so only append new variants.
         #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
         pub enum Permission {
             $($($name,)*)*
         }
 
-        /// Each, with its name and the role that it takes.
+        /// Every permission with its name and required role.
         const ALL: &[(Permission, &str, Role)] = &[
             $($((Permission::$name, concat!($service, stringify!($name)), Role::$role),)*)*
         ];
@@ -42,7 +43,8 @@ permissions! {
     "s3:" Admin: PutBucketPublicAccessBlock;
 }
 
-/// What AWS has beside these in S3. Nobody can ask for it here, but policies that were made for AWS name it.
+/// S3 actions that Atoll does not implement. They are accepted because policies written for AWS may
+/// contain them.
 const ELSEWHERE: &str = "BypassGovernanceRetention GetAccelerateConfiguration GetAnalyticsConfiguration GetBucketLogging \
     GetBucketNotification GetBucketObjectLockConfiguration GetBucketRequestPayment GetBucketWebsite \
     GetEncryptionConfiguration GetIntelligentTieringConfiguration GetInventoryConfiguration GetMetricsConfiguration \
@@ -54,13 +56,13 @@ const ELSEWHERE: &str = "BypassGovernanceRetention GetAccelerateConfiguration Ge
     ReplicateTags RestoreObject";
 
 impl Permission {
-    /// The role that may do it where no policy says anything.
+    /// Returns the minimum role that has this permission in the absence of policies.
     #[must_use]
     pub fn role(self) -> Role {
         ALL[self as usize].2
     }
 
-    /// Whether it is one of S3, about which buckets have policies.
+    /// Returns whether this is an S3 action, to which bucket policies apply.
     #[must_use]
     pub fn is_of_s3(self) -> bool {
         ALL[self as usize].1.starts_with("s3:")
@@ -73,7 +75,7 @@ impl fmt::Display for Permission {
     }
 }
 
-/// Those that a statement names, a bit for each.
+/// A bitset of the permissions that a statement covers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct PermissionSet(u128);
 
@@ -82,15 +84,16 @@ const _: () = assert!(ALL.len() <= 128, "every permission needs a bit in Permiss
 impl PermissionSet {
     pub(super) const ALL: Self = Self(u128::MAX);
 
-    /// Those of these names, in which letters may be large or small and wildcards stand.
+    /// Builds the set from case-insensitive action names, which may contain wildcards.
     ///
     /// # Errors
-    /// For a name that nothing has: it may be misspelt, and what it was to deny would be allowed.
+    /// Fails if a name matches no action. A misspelled name could otherwise allow an action that it
+    /// was meant to deny.
     pub(super) fn named(names: &[String]) -> Result<Self, String> {
         let mut named = 0;
         for name in names {
             let pattern = Pattern::new(lower_case(name.chars()).collect(), true)?;
-            // Names are short, so that none takes long.
+            // Action names are short, so no step budget is needed.
             let steps = Cell::new(u32::MAX);
             let is_meant = |known: &str| pattern.matches(lower_case(known.chars()), None, &steps);
             let meant = ALL
@@ -110,7 +113,7 @@ impl PermissionSet {
         Ok(Self(named))
     }
 
-    /// All others.
+    /// Returns the complement of this set.
     pub(super) fn inverted(self) -> Self {
         Self(!self.0)
     }

@@ -1,4 +1,4 @@
-//! Tests of what policies allow, deny and refuse to say.
+//! Tests policy evaluation.
 
 use super::*;
 use crate::model::bucket::PUBLIC_ACCESS_BLOCK;
@@ -17,7 +17,7 @@ pub(super) fn policy_text(statements: &str) -> String {
     format!(r#"{{"Version": "2012-10-17", "Id": "test", "Statement": [{statements}]}}"#)
 }
 
-/// A key with a role and, where statements are given, a policy.
+/// Builds a grant with `role` and, unless `statements` is empty, a policy.
 fn grant(role: Role, tenant: Option<&str>, statements: &str) -> Grant {
     let policy = Some(statements).filter(|statements| !statements.is_empty());
     let policy = policy.map(|statements| Policy::of_key(&policy_text(statements)).unwrap());
@@ -61,7 +61,7 @@ fn a_key_may_do_what_its_role_and_its_policy_allow() {
         ("", Permission::PutRecord, "shop", "a", true),
         ("", Permission::ConfigureNamespace, "shop", "", false),
         (EVERYTHING, Permission::PutRecord, "shop", "a", true),
-        // A policy gives nothing that the role does not.
+        // A policy cannot grant more than the role allows.
         (EVERYTHING, Permission::ConfigureNamespace, "shop", "", false),
         (public, Permission::GetRecord, "shop", "public/a", true),
         (public, Permission::PutRecord, "shop", "public/a", false),
@@ -69,7 +69,7 @@ fn a_key_may_do_what_its_role_and_its_policy_allow() {
         (public, Permission::GetRecord, "shop", "Public/a", false),
         (public, Permission::GetRecord, "shop", "/public/a", false),
         (public, Permission::GetRecord, "shop-2", "public/a", false),
-        // The store knows no way up, either: this is a name as any other.
+        // The store does not normalize paths either, so `..` has no special meaning.
         (public, Permission::GetRecord, "shop", "public/../secret", true),
         (public, Permission::ListRecords, "shop", "public/", true),
         (public, Permission::ListRecords, "shop", "pub", false),
@@ -100,7 +100,7 @@ fn a_policy_names_what_its_key_calls_so() {
         (None, shop, "acme/shop", "a", false),
         (None, of_acme, "acme/shop", "a", true),
         (None, of_acme, "shop", "a", false),
-        // A tenant can have the name of a namespace.
+        // A tenant can have the same name as a namespace.
         (None, shop, "shop/bank", "a", false),
         (Some("acme"), shop, "acme/shop", "a", true),
         (Some("acme"), shop, "shop", "a", false),
@@ -226,7 +226,7 @@ fn conditions_hold_as_aws_says_and_what_cannot_be_read_is_denied() {
             holds,
         ),
         (r#""DateLessThan": {"aws:CurrentTime": "2026-01-31"}"#, &[], fails),
-        // It is what the node says, not the request.
+        // The time comes from the node's clock, not from the request.
         (
             r#""NumericLessThan": {"aws:EpochTime": 9}"#,
             &[(EpochTime, "1")],
@@ -262,7 +262,7 @@ fn conditions_hold_as_aws_says_and_what_cannot_be_read_is_denied() {
             &[],
             fails,
         ),
-        // All of them must hold.
+        // All conditions must match.
         (
             r#""Null": {"s3:prefix": "true", "s3:delimiter": "false"}"#,
             &[],
@@ -326,7 +326,7 @@ fn the_policy_of_a_bucket_lets_others_in_and_keeps_all_out() {
         (&for_ada, Principal::Stranger, &none, Permission::GetObject, false),
         (&for_ada, bob, &none, Permission::GetObject, false),
         (&for_ada, ada, &none, Permission::GetObject, true),
-        // Those of other tenants could leave their keys out, and be strangers.
+        // Other tenants get public access too, since they could send the request anonymously.
         (public, ada, &other, Permission::GetObject, true),
         (&for_ada, ada, &other, Permission::GetObject, true),
         (&for_others, ada, &other, Permission::GetObject, true),
@@ -370,7 +370,7 @@ fn the_policy_of_a_bucket_lets_others_in_and_keeps_all_out() {
     }
 }
 
-/// Lets somebody read the objects of `photos`.
+/// Builds a bucket policy that allows `principal` to read the objects in `photos`.
 fn sharing(principal: &str, condition: &str) -> Policy {
     let condition = match condition {
         "" => String::new(),
@@ -418,7 +418,7 @@ fn where_public_buckets_are_restricted_a_public_policy_is_for_their_tenant() {
         documents: [block].into(),
         ..Bucket::default()
     };
-    // By its own policy it may only list.
+    // The access key's policy only allows listing.
     let lister = r#"{"Effect": "Allow", "Action": "s3:ListBucket", "Resource": "*"}"#;
     let [own, other] = ["acme", "other"].map(|tenant| grant(Role::Reader, Some(tenant), lister));
     for (principal, grant, bucket, expected) in [

@@ -1,30 +1,32 @@
-//! When a region that is behind a peer will have caught up, at the pace of the last seconds.
+//! Estimates when a lagging region will catch up with a peer, based on its recent rate of progress.
 
 use std::collections::VecDeque;
 
 use crate::model::tick::Tick;
 
-/// The pace is that of so long: shorter, and every batch shows as a jump; longer, and a stop shows late.
+/// Window over which the rate is measured. A shorter window would jump with every batch, and a
+/// longer window would reveal stalls late.
 const WINDOW_MS: u64 = 5_000;
-/// A pace over less than that says nothing.
+/// Minimum time span of the samples for a meaningful rate.
 const SPAN_MS_MIN: u64 = 500;
-/// Looks that are remembered at most: those of a window, four a second, and those that people ask for.
+/// Maximum number of retained samples. Fits one window at four samples per second, plus on-demand
+/// samples.
 const LOOKS_MAX: usize = 64;
 
-/// How many changes were missing, at the last looks.
+/// Recent samples of the replication backlog from one peer.
 #[derive(Debug, Default)]
 pub struct CatchUpRate {
     looks: VecDeque<(Tick, u64)>,
 }
 
 impl CatchUpRate {
-    /// So many changes are missing now.
+    /// Records the current backlog.
     pub fn observe(&mut self, now: Tick, behind_changes: u64) {
-        // A peer that tells of much at once, as after an outage, begins a new pace.
+        // Restart the measurement when a new backlog appears, for example after an outage.
         if self.looks.back().is_none_or(|(_, behind)| *behind == 0) {
             self.looks.clear();
         }
-        // `>`: a look as old as the window still counts.
+        // `>`: a sample exactly as old as the window is retained.
         while self
             .looks
             .front()
@@ -36,8 +38,9 @@ impl CatchUpRate {
         self.looks.push_back((now, behind_changes));
     }
 
-    /// How long until nothing is missing, if it goes on like this; the peer's new changes are part of the pace. None when
-    /// nothing is missing, or when it does not become less.
+    /// Estimates the time until the backlog is cleared. The rate is net of the peer's new changes.
+    /// Returns `None` if there is no backlog, it is not shrinking, or the samples span too little
+    /// time.
     #[must_use]
     pub fn remaining_ms(&self, behind_changes: u64) -> Option<u64> {
         let ((first_at, first), (last_at, last)) = (self.looks.front()?, self.looks.back()?);

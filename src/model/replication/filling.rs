@@ -1,40 +1,43 @@
-//! Where a partition gets what no log brings: all of it in a region whose data folder is new, and what all logs have forgotten in
-//! one that was away for long.
+//! Selects the resync source for a partition that log shipping cannot bring up to date, either
+//! because the data directory is new or because peers have truncated the required log entries.
 //!
-//! A new data folder does not tell whether the region is new or has lost its disk. The others tell: a partition begins empty when
-//! each of them says that it has nothing of it either, or one that has asked all others itself. A region that is silent may have it.
+//! An empty data directory can mean a new region or a lost disk, and only the peers can distinguish
+//! the two. A partition starts empty if every peer also needs a resync, or if a peer has already
+//! completed this check and has no changes. An unresponsive region may hold the data.
 
 use crate::model::ids::RegionId;
 use crate::model::limits;
 use crate::model::tick::Tick;
 use crate::model::vector::VersionVector;
 
-/// What another region has said of a partition.
+/// The state of a partition as reported by a peer region.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Told {
-    /// It has it, with these changes.
+    /// The peer holds the partition, with this version vector.
     Has(VersionVector),
-    /// It does not have it, either.
+    /// The peer also needs a resync of the partition.
     Lacks,
-    /// Nothing.
+    /// The peer did not respond.
     Silent,
 }
 
-/// What to do about a partition.
+/// The decision on how to initialize a partition.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Filling {
-    /// Join the rows of this region.
+    /// Merge the rows of this region.
     From(RegionId),
-    /// Begin with nothing: no region has any changes.
+    /// Start empty, because no region has any changes.
     Empty,
-    /// Wait for these regions.
+    /// Wait for these regions to respond.
     WaitFor(Vec<RegionId>),
 }
 
-/// Where a partition comes from that the region `own` has nothing of. `told` has every other region, the nearest first.
+/// Decides how to initialize a partition for which the region `own` has no data. `told` must
+/// contain every other region, nearest first.
 #[must_use]
 pub fn fill(own: RegionId, told: &[(RegionId, Told)]) -> Filling {
-    // Whoever has acknowledged a write answers with it from the first moment on, if anybody has it.
+    // Prefer a source with all surviving writes that this region acknowledged, so that they are
+    // readable immediately.
     let has = told.iter().filter_map(|(_, told)| match told {
         Told::Has(vector) => Some(vector),
         Told::Lacks | Told::Silent => None,
@@ -44,7 +47,7 @@ pub fn fill(own: RegionId, told: &[(RegionId, Told)]) -> Filling {
     let source = best(told, |vector| vector.covers_all(&acknowledged)).or_else(|| best(told, |_| true));
     if let Some(source) = source {
         let has_rows = |told: &Told| matches!(told, Told::Has(vector) if !vector.is_empty());
-        // Who has begun with nothing, and has nothing yet, need not be asked for it.
+        // No transfer is needed if the peers started empty and still have no changes.
         return match told.iter().any(|(_, told)| has_rows(told)) {
             true => Filling::From(source),
             false => Filling::Empty,
@@ -59,13 +62,15 @@ pub fn fill(own: RegionId, told: &[(RegionId, Told)]) -> Filling {
     }
 }
 
-/// Where a partition gets the changes that no log has any more; none while nobody who is heard has them.
+/// Selects a resync source for changes that every log has truncated. Returns `None` if no reachable
+/// region has them.
 #[must_use]
 pub fn catch_up(told: &[(RegionId, Told)], missing: &VersionVector) -> Option<RegionId> {
     best(told, |vector| vector.covers_all(missing))
 }
 
-/// The nearest of those that lack little of what all of them have together.
+/// Returns the eligible region with the least lag behind the union of all reported version vectors.
+/// If the lag is similar, the nearest region wins.
 fn best(told: &[(RegionId, Told)], serves: impl Fn(&VersionVector) -> bool) -> Option<RegionId> {
     let vectors = told.iter().filter_map(|(region, told)| match told {
         Told::Has(vector) => Some((*region, vector)),
@@ -76,46 +81,47 @@ fn best(told: &[(RegionId, Told)], serves: impl Fn(&VersionVector) -> bool) -> O
     vectors.iter().for_each(|(_, vector)| all.merge(vector));
     let behind = |vector: &VersionVector| all.changes_beyond(vector) / limits::FILLING_NEAR_CHANGES;
     let serving = vectors.iter().filter(|(_, vector)| serves(vector));
-    // Of equals the first.
+    // The first, and therefore nearest, region wins a tie.
     let best = serving.min_by_key(|(_, vector)| behind(vector));
     best.map(|(region, _)| *region)
 }
 
-/// How far a region is with it.
+/// Progress of a region's resync.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct FillingProgress {
-    /// Partitions that lack something now.
+    /// Number of partitions that currently need a resync.
     pub missing: usize,
-    /// All partitions.
+    /// Total number of partitions.
     partitions: usize,
-    /// Some of them have nothing yet, so that this region cannot answer for them.
+    /// Whether some partitions have no data yet, so that this region cannot serve them.
     pub is_new: bool,
-    /// The region that gives it.
+    /// The current source region.
     pub source: Option<RegionId>,
-    /// The regions without which it does not go on.
+    /// The regions that must respond before the resync can proceed.
     pub waits_for: Vec<RegionId>,
-    /// Why the last attempt has come to nothing, if it has.
+    /// The error from the last attempt, if it failed.
     pub last_error: Option<String>,
-    /// Rows that have ever come.
+    /// Total rows received across all resyncs.
     pub rows: u64,
-    /// Bytes that have ever come, with those of partitions that are not whole yet.
+    /// Total bytes received across all resyncs, including incomplete partitions.
     pub bytes: u64,
-    /// None while nothing is missing.
+    /// The resync in progress, or `None` if no partition needs a resync.
     begun: Option<Begun>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct Begun {
     at: Tick,
-    /// What had come before.
+    /// Value of the row counter when this resync started.
     rows: u64,
     bytes: u64,
-    /// Partitions that were filled since.
+    /// Number of partitions completed in this resync.
     filled: u64,
 }
 
 impl FillingProgress {
-    /// So many partitions lack something now; `is_new` when it is everything of some.
+    /// Updates the number of partitions that need a resync. `is_new` indicates that some of them
+    /// have no data at all.
     pub fn look(&mut self, missing: usize, partitions: usize, is_new: bool, now: Tick) {
         (self.missing, self.partitions, self.is_new) = (missing, partitions, is_new);
         if missing > 0 {
@@ -133,7 +139,7 @@ impl FillingProgress {
         }
     }
 
-    /// A partition is there, with so many rows.
+    /// Records a completed partition and the number of rows received for it.
     pub fn note_filled(&mut self, rows: u64) {
         self.missing = self.missing.saturating_sub(1);
         self.rows += rows;
@@ -142,7 +148,7 @@ impl FillingProgress {
         }
     }
 
-    /// What a person wants to know while it lasts.
+    /// Returns a status message for operators, or `None` if no resync is in progress.
     #[must_use]
     pub fn describe(&self, now: Tick) -> Option<String> {
         let begun = self.begun?;
@@ -229,7 +235,7 @@ mod tests {
         let fill = |told: &[_]| super::fill(region("own"), told);
         assert_eq!(fill(&[(a, has(5)), (b, has(near))]), Filling::From(a));
         assert_eq!(fill(&[(a, has(5)), (b, has(near * 2))]), Filling::From(b));
-        // Unless it lacks what this region itself has acknowledged.
+        // The nearest region is also skipped if it is missing writes that this region acknowledged.
         let told = [(a, has(5)), (b, has(6))];
         assert_eq!(super::fill(region("x"), &told), Filling::From(b));
     }

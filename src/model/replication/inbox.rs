@@ -1,12 +1,14 @@
-//! What a partition holds of remote commits until they can be applied: exactly once, in order, causally (design
-//! rule 2). Says what is missing when waiting does not help (rule 5).
+//! Buffers a partition's remote commits until they can be applied exactly once, in sequence and in
+//! causal order (design rule 2). Reports gaps that do not close in time (rule 5).
 //!
-//! Each region may fill its share of the room only. Commits of two regions often depend on each other in turns; if one
-//! region filled all of it, of the other's only the next one would be taken in each round trip. For the same reason half
-//! of a share is kept for commits that leave no hole behind them: those that were on their way when one was refused
-//! would else take the place of the refused one.
+//! Each region is limited to its share of the capacity. Commits from two regions often depend on
+//! each other alternately. If one region filled the whole buffer, the other could deliver only one
+//! commit per round trip. For the same reason, half of each share is reserved for commits that do
+//! not follow a gap. Otherwise, commits that were in flight behind a rejected commit would take its
+//! space.
 //!
-//! Invariant 6: a commit leaves the inbox only as a duplicate, or as the next one whose dependencies are covered.
+//! Invariant 6: a commit leaves the inbox only as a duplicate, or when it is next in sequence and
+//! its dependencies are covered.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -26,26 +28,26 @@ struct Held {
     since: Tick,
 }
 
-/// What became of a commit that was offered.
+/// Outcome of offering a commit to the inbox.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Offered {
-    /// It was applied before; its source may be told so.
+    /// The commit has already been applied and can be acknowledged.
     Duplicate,
-    /// It is held; [`Inbox::take_next`] gives it out in its turn.
+    /// The commit is buffered until [`Inbox::take_next`] returns it.
     Held,
-    /// There is no room: its source must send again, from what was applied on.
+    /// The inbox is full. The source must resend everything after the last applied change.
     Full,
 }
 
-/// Changes of one replica that somebody must be asked for.
+/// A range of one replica's changes that must be fetched.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Missing {
     pub replica: ReplicaId,
-    /// The first one missing.
     pub first_seq: Seq,
-    /// The last one known to be missing.
+    /// Last sequence number known to be missing, inclusive.
     pub last_seq: Seq,
-    /// The region that sent what depends on them, and so has them (design rule 9).
+    /// Region that sent a commit depending on these changes, and therefore has them (design rule
+    /// 9).
     pub holder: RegionId,
 }
 
@@ -59,27 +61,28 @@ impl fmt::Display for Missing {
     }
 }
 
-/// What comes out of an inbox.
+/// A commit removed from the inbox.
 #[derive(Debug, PartialEq, Eq)]
 pub enum Taken {
-    /// A commit that can be applied now, and who sent it.
+    /// A commit that is ready to apply, and its source region.
     Next(EncodedCommit, RegionId),
-    /// A commit that can never be applied, and who sent it.
+    /// The reason a commit can never be applied, and its source region.
     Refused(CommitRefusal, RegionId),
 }
 
-/// Remote commits of one partition.
+/// Reorder buffer for the remote commits of one partition.
 #[derive(Debug, Default)]
 pub struct Inbox {
     held: BTreeMap<(ReplicaId, Seq), Held>,
-    /// What is held of each region, where there is anything.
+    /// Buffer usage by origin region.
     loads: BTreeMap<RegionId, Load>,
-    /// How far the commits of a replica were held without a hole. It may be less, never more than what was offered.
+    /// Last sequence number of each replica's gap-free run of commits. May lag behind the commits
+    /// offered, but never exceeds them.
     reaches: BTreeMap<ReplicaId, Seq>,
     peers: usize,
 }
 
-/// What is held of one region.
+/// Buffer usage of one region.
 #[derive(Debug, Default, Clone, Copy)]
 struct Load {
     commits: usize,
@@ -87,7 +90,7 @@ struct Load {
 }
 
 impl Inbox {
-    /// An inbox for the commits of so many other regions, which share its room evenly.
+    /// Creates an inbox whose capacity is divided evenly among `peers` regions.
     pub fn for_peers(peers: usize) -> Self {
         Self {
             peers,
@@ -95,7 +98,10 @@ impl Inbox {
         }
     }
 
-    /// Takes a commit in. One that was applied in part is refused: its origin's lane must stop.
+    /// Buffers a commit, unless it is a duplicate or the inbox is full.
+    ///
+    /// # Errors
+    /// Fails if the commit is already partially applied. The lane from its origin must then stop.
     pub fn offer(
         &mut self,
         vector: &VersionVector,
@@ -114,7 +120,8 @@ impl Inbox {
             return Ok(Offered::Held);
         }
         let size_bytes = commit.size_bytes();
-        // `>`: the limit itself may be reached. The next in order always fits, else a full inbox could never empty.
+        // The limits are inclusive. A commit that is ready to apply is always accepted, because a
+        // full inbox could otherwise never drain.
         let leaves_hole = commit.first_seq > self.reach(vector, commit.origin) + 1;
         let load = self.loads.entry(commit.origin.region).or_default();
         let shares = self.peers.max(1) * if leaves_hole { 2 } else { 1 };
@@ -137,8 +144,8 @@ impl Inbox {
         Ok(Offered::Held)
     }
 
-    /// The next commit that `vector` allows, with its source; duplicates are dropped on the way. One that was applied in
-    /// part is given out as refused.
+    /// Removes and returns the next commit that can be applied on top of `vector`, dropping
+    /// duplicates along the way. A partially applied commit is returned as a rejection.
     pub fn take_next(&mut self, vector: &VersionVector) -> Option<Taken> {
         let mut origin = self.held.keys().next()?.0;
         loop {
@@ -157,22 +164,24 @@ impl Inbox {
                     return Some(Taken::Next(held.offered, held.source));
                 }
                 Delivery::Early => {
-                    // The lowest seq of an origin blocks its others; look at the next origin.
+                    // An origin's first commit blocks its later commits, so try the next origin.
                     let later = self.held.range((origin, Seq::MAX)..);
                     origin = later.map(|(key, _)| key.0).find(|other| *other != origin)?;
                     continue;
                 }
             }
-            // Something was dropped: the origin may have another, or the map may have moved on to the next.
+            // A duplicate was dropped. Continue with the same origin if it has more commits, or
+            // else with the next origin.
             origin = self.held.range((origin, 0)..).next()?.0.0;
         }
     }
 
-    /// How far the commits of a replica are applied or held without a hole.
+    /// Returns the sequence number up to which the commits of `origin` are applied or buffered
+    /// without a gap.
     fn reach(&mut self, vector: &VersionVector, origin: ReplicaId) -> Seq {
         let reach = self.reaches.entry(origin).or_default();
         *reach = vector.get(&origin).max(*reach);
-        // Each held commit is passed once, as the reach only grows.
+        // The position only advances, so each buffered commit is visited once.
         while let Some(held) = self.held.get(&(origin, *reach + 1)) {
             *reach = held.offered.commit.last_seq();
         }
@@ -200,7 +209,7 @@ impl Inbox {
         held
     }
 
-    /// What to ask for: whatever blocks a commit that has waited for `timeout_ms` or longer.
+    /// Returns the missing changes that block commits buffered for at least `timeout_ms`.
     pub fn missing(&self, vector: &VersionVector, now: Tick, timeout_ms: u64) -> Vec<Missing> {
         let mut missing: BTreeMap<ReplicaId, Missing> = BTreeMap::new();
         let mut note = |replica: ReplicaId, last_seq: Seq, holder: RegionId| {
@@ -211,17 +220,17 @@ impl Inbox {
                 holder,
             };
             let entry = missing.entry(replica).or_insert_with(|| found.clone());
-            // The longest reach is asked for, of the region that is known to have it.
+            // Request the longest range, from the region known to have it.
             if last_seq > entry.last_seq {
                 *entry = found;
             }
         };
         for ((origin, first_seq), held) in &self.held {
-            // `<`: at exactly the timeout it is asked for.
+            // A commit that has waited exactly `timeout_ms` counts as timed out.
             if now.millis_since(held.since) < timeout_ms {
                 continue;
             }
-            // What directly precedes is missing only if it is not held itself.
+            // Report a gap only before the origin's first buffered commit.
             if *first_seq > vector.get(origin) + 1 && self.first_of(*origin) == Some((*origin, *first_seq)) {
                 note(*origin, first_seq - 1, held.source);
             }
@@ -237,7 +246,8 @@ impl Inbox {
         missing.into_values().collect()
     }
 
-    /// Forgets everything, as when the partition is reloaded; sources send again what is not acknowledged.
+    /// Drops all buffered commits, for example when the partition is reloaded. Sources resend
+    /// unacknowledged commits.
     pub fn clear(&mut self) {
         self.held.clear();
         self.loads.clear();

@@ -1,4 +1,4 @@
-//! The inbox: order, dependencies, what is missing, and how its room is shared.
+//! Tests the inbox: ordering, dependencies, gap detection and capacity sharing.
 
 use super::inbox::{Inbox, Missing, Offered, Taken};
 use crate::model::change::{Change, Commit, Delta, EncodedCommit};
@@ -121,7 +121,7 @@ fn a_gap_is_asked_for_up_to_what_is_held() {
 fn a_full_inbox_still_takes_the_next_in_order() {
     let mut inbox = Inbox::default();
     let at = vector(&[]);
-    // Behind a hole, so half of the room.
+    // Commits after a gap can use only half of the capacity.
     for seq in 0..limits::HELD_COMMITS_MAX as u64 / 2 {
         inbox
             .offer(&at, commit("a", seq + 2, 1, &[]), region("a"), NOW)
@@ -150,7 +150,8 @@ fn a_region_that_fills_its_share_leaves_room_for_those_it_depends_on() {
     let mut inbox = Inbox::for_peers(2);
     let at = vector(&[]);
     let share = limits::HELD_COMMITS_MAX as u64 / 2;
-    // Each commit of one region depends on the one of the other, in turns, and the first region arrives first.
+    // The commits of two regions alternately depend on each other, and all commits from `a` arrive
+    // first.
     for seq in 1..=share {
         let commit = commit("a", seq, 1, &[("b", seq)]);
         assert_eq!(inbox.offer(&at, commit, region("a"), NOW), Ok(Offered::Held));
@@ -170,13 +171,13 @@ fn commits_behind_a_hole_leave_room_for_those_that_fill_it() {
     let at = vector(&[]);
     let share = limits::HELD_COMMITS_MAX as u64 / 2;
     let blocked = |seq| commit("a", seq, 1, &[("b", 1)]);
-    // What was on its way when the second commit was refused.
+    // These commits were in flight when the second commit was rejected.
     assert_eq!(inbox.offer(&at, blocked(1), region("a"), NOW), Ok(Offered::Held));
     let taken = (3..)
         .take_while(|seq| inbox.offer(&at, blocked(*seq), region("a"), NOW) == Ok(Offered::Held))
         .count() as u64;
     assert_eq!(taken, share / 2 - 1);
-    // What is sent again from there.
+    // The sender retransmits starting at the gap.
     assert_eq!(inbox.offer(&at, blocked(2), region("a"), NOW), Ok(Offered::Held));
     let next = taken + 3;
     for seq in next..next + share / 2 - 1 {

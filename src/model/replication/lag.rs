@@ -1,5 +1,6 @@
-//! How far this region's view of a peer is behind: 0 when it has all that the peer says it has, and true when not
-//! (lesson 11: an idle stream must not look like lag, nor a dead one like none).
+//! Measures how far this region lags behind a peer. The lag is 0 when all changes advertised by a
+//! responsive peer are applied. An idle stream must not appear to lag, and a dead stream must not
+//! appear up to date (lesson 11).
 
 use std::collections::BTreeMap;
 
@@ -7,37 +8,37 @@ use crate::model::ids::{PartitionId, RegionId, Seq};
 use crate::model::tick::Tick;
 use crate::model::vector::VersionVector;
 
-/// What one peer has said of its own changes, and when this region last had all of them.
+/// Tracks the changes that a peer has advertised and when this region last caught up with them.
 #[derive(Debug)]
 pub struct LagTracker {
     peer: RegionId,
-    /// Own changes of the peer, over its incarnations, by partition.
+    /// Changes that originated at the peer, in any incarnation, by partition.
     advertised: BTreeMap<PartitionId, VersionVector>,
-    /// When the last word of the peer came in.
+    /// Arrival time of the peer's latest report.
     heard_at: Option<Tick>,
-    /// When the peer said something of which a part is still missing, and all that it had said then. Under constant writes something
-    /// always is, and this region is as far behind as the last such word that is all here.
+    /// Arrival time and version vectors of a report that is not yet fully applied. Under continuous
+    /// writes, some changes are always missing, so the lag is the age of the last such report to be
+    /// fully applied.
     awaited: Option<(Tick, BTreeMap<PartitionId, VersionVector>)>,
-    /// The last moment of which nothing that the peer had said is missing.
+    /// Latest time for which all advertised changes are applied.
     caught_up_at: Tick,
-    /// Whether there was such a moment.
+    /// Whether this region has caught up at least once.
     has_caught_up: bool,
 }
 
-/// How far behind.
+/// Replication lag behind a peer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Lag {
-    /// Milliseconds.
     pub lag_ms: u64,
-    /// Changes that the peer has made and this region has not applied, as far as the peer has said.
+    /// Number of changes that the peer has advertised and this region has not applied.
     pub changes: u64,
-    /// Whether nothing is missing of some moment since the tracker began: before it, the milliseconds say only for how
-    /// long it counts.
+    /// Whether this region has caught up at least once. Until then, `lag_ms` is only the age of the
+    /// tracker.
     pub has_caught_up: bool,
 }
 
 impl LagTracker {
-    /// A tracker that has heard nothing yet: it counts from `now`.
+    /// Creates a tracker that measures lag from `now` until it first catches up.
     #[must_use]
     pub fn new(peer: RegionId, now: Tick) -> Self {
         Self {
@@ -50,7 +51,8 @@ impl LagTracker {
         }
     }
 
-    /// The peer has said what it has. Only its own changes count: others are not this link's business.
+    /// Records the version vectors reported by the peer. Changes that originated in other regions
+    /// are ignored, because this link does not ship them.
     pub fn heard<'a>(&mut self, now: Tick, vectors: impl Iterator<Item = (PartitionId, &'a VersionVector)>) {
         for (partition, vector) in vectors {
             let own: VersionVector = vector
@@ -73,8 +75,9 @@ impl LagTracker {
         }
     }
 
-    /// The lag at `now`. `missing` counts what of a vector was not applied here; a peer silent for longer than `silence_ms` may have
-    /// made changes that nobody has told.
+    /// Returns the lag at `now`. `missing` counts the changes in a version vector that are not
+    /// applied locally. A peer that has not reported for more than `silence_ms` may have
+    /// unadvertised changes, so the lag grows.
     pub fn measure(
         &mut self,
         now: Tick,
@@ -87,7 +90,7 @@ impl LagTracker {
                 .fold(0, Seq::saturating_add)
         };
         let changes = count(&self.advertised);
-        // `<=`: silence of exactly the limit is still fresh.
+        // A report that is exactly `silence_ms` old is still fresh.
         let is_fresh = self.heard_at.is_some_and(|at| now.millis_since(at) <= silence_ms);
         if changes == 0 {
             self.awaited = None;
@@ -114,7 +117,7 @@ impl LagTracker {
         self.has_caught_up = true;
     }
 
-    /// When the last word of the peer came in.
+    /// Returns the arrival time of the peer's latest report.
     #[must_use]
     pub fn heard_at(&self) -> Option<Tick> {
         self.heard_at
@@ -190,7 +193,8 @@ mod tests {
     #[test]
     fn lag_does_not_grow_while_a_peer_writes_all_the_time() {
         let mut tracker = LagTracker::new("b".parse().unwrap(), at(0));
-        // One change a millisecond, each applied half a second later: something is missing at any moment.
+        // One change per millisecond, each applied 500 ms later, so some changes are always
+        // missing.
         for now in (1000..60_000).step_by(300) {
             tracker.heard(at(now), [(P, &vector("b", now))].into_iter());
             let lag = measure(&mut tracker, now, &vector("b", now - 500));

@@ -1,5 +1,6 @@
-//! Who leads what in a region of several nodes, as these tell it: to whom a partition is shipped, who has answered for the
-//! region, and who may say that a disk has lost what was acknowledged. The only node of a region leads everything.
+//! Partition leadership as reported by the nodes of a region. Determines which node a partition is
+//! shipped to, when a region's response is complete, and which node may declare acknowledged data
+//! lost. In a single-node region, that node leads every partition.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -11,23 +12,24 @@ use crate::model::raft::Term;
 use crate::model::tick::Tick;
 use crate::model::vector::VersionVector;
 
-/// What a node says it leads in its region. The order of the variants is on the wire: append only.
+/// The partitions that a node claims to lead. The variant order is part of the wire format, so only
+/// append.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Leads {
-    /// Everything: it is the only node.
+    /// Every partition, because the region has a single node.
     All,
-    /// These partitions, each since this term.
+    /// The listed partitions, each with its leadership term.
     These(BTreeMap<PartitionId, Term>),
 }
 
 impl Leads {
-    /// Of a node that leads nothing, or of which nothing is known.
+    /// Returns an empty claim, for a node that leads no partitions or has not reported yet.
     #[must_use]
     pub fn nothing() -> Self {
         Self::These(BTreeMap::new())
     }
 
-    /// Since when the node leads a partition, if it says that it does.
+    /// Returns the term in which the node claims to lead `partition`, if any.
     #[must_use]
     pub fn term(&self, partition: PartitionId) -> Option<Term> {
         match self {
@@ -36,13 +38,13 @@ impl Leads {
         }
     }
 
-    /// Whether the node says that it leads a partition.
+    /// Returns whether the node claims to lead `partition`.
     #[must_use]
     pub fn contains(&self, partition: PartitionId) -> bool {
         self.term(partition).is_some()
     }
 
-    /// The partitions that are named, if not all are.
+    /// Returns the explicitly listed partitions. Empty for `All`.
     pub fn named(&self) -> impl Iterator<Item = PartitionId> + '_ {
         let terms = match self {
             Self::All => None,
@@ -52,22 +54,26 @@ impl Leads {
     }
 }
 
-/// Which of a region's nodes leads a partition, by what each of them has told last: the one that says so of the latest
-/// term. One that was deposed may say for a while that it leads, and one that is gone for ever; who comes after them has a
-/// later term. None while nobody says so: then nothing is shipped, and waits in the log.
+/// Returns the index of the node that leads `partition`, given each node's latest report.
+///
+/// The claim with the highest term wins. A deposed leader's claim can linger for a while, and a
+/// dead leader's indefinitely, but their successor has a higher term. Returns `None` if no node
+/// claims the partition, in which case changes stay in the log unshipped.
 pub fn leader<'a>(told: impl Iterator<Item = &'a Leads>, partition: PartitionId) -> Option<usize> {
     let claims = told.enumerate();
     let claims: Vec<(usize, Term)> = claims
         .filter_map(|(node, leads)| Some((node, leads.term(partition)?)))
         .collect();
-    // A term has one leader. Two that lead everything are a mistake of the configuration, and the first is as good: of equals
-    // `max_by_key` takes the last.
+    // A term has one leader, so a tie means that two misconfigured nodes both claim every
+    // partition. Reverse to pick the first, because `max_by_key` returns the last of equal
+    // elements.
     let latest = claims.into_iter().rev().max_by_key(|(_, term)| *term);
     latest.map(|(node, _)| node)
 }
 
-/// What the nodes of one region answer when they are asked what was applied there. Only a partition's leader knows what its
-/// region has acknowledged; the region has answered when the leaders of all partitions have.
+/// Collects the applied version vectors reported by a region's nodes. Only a partition's leader has
+/// an authoritative view of the acknowledged changes, so the result is complete once every
+/// partition's leader has responded.
 #[derive(Debug)]
 pub struct RegionAnswers {
     awaited: BTreeSet<PartitionId>,
@@ -75,7 +81,7 @@ pub struct RegionAnswers {
 }
 
 impl RegionAnswers {
-    /// Nobody has answered yet.
+    /// Starts collecting responses for the given partitions.
     #[must_use]
     pub fn new(asked: impl IntoIterator<Item = PartitionId>) -> Self {
         Self {
@@ -84,14 +90,15 @@ impl RegionAnswers {
         }
     }
 
-    /// Whether all partitions were answered for.
+    /// Returns whether a leader has responded for every requested partition.
     #[must_use]
     pub fn is_complete(&self) -> bool {
         self.awaited.is_empty()
     }
 
-    /// A node has answered for what it leads. A partition without a vector has none. Where two answer for one partition the
-    /// leadership has moved in between: what either has applied is committed.
+    /// Records a node's response for the partitions it leads. An omitted version vector is empty.
+    /// If two nodes respond for one partition, leadership moved between the responses. Both report
+    /// only committed changes, so their vectors are merged.
     pub fn take(&mut self, leads: &Leads, vectors: impl IntoIterator<Item = (PartitionId, VersionVector)>) {
         for (partition, vector) in vectors {
             if leads.contains(partition) {
@@ -101,18 +108,18 @@ impl RegionAnswers {
         self.awaited.retain(|partition| !leads.contains(*partition));
     }
 
-    /// What the region has applied, by partition.
+    /// Returns the region's applied version vector for each partition.
     #[must_use]
     pub fn into_vectors(self) -> BTreeMap<PartitionId, VersionVector> {
         self.vectors
     }
 }
 
-/// A look that comes later than this after the one before counts as no more: a process that was frozen in between has not
-/// led all the time, as far as it knows.
+/// Maximum time counted between two consecutive checks. A process that was paused cannot assume
+/// that it remained leader during the pause.
 const LOOK_MS_MAX: u64 = 500;
 
-/// For how long changes of the own region have been missing.
+/// Tracks how long changes from the local region have been missing.
 #[derive(Debug)]
 struct Missing {
     term: Term,
@@ -120,19 +127,23 @@ struct Missing {
     lasted_ms: u64,
 }
 
-/// Who may say that this node's disk has lost what was acknowledged, when others tell of changes of its own region that it
-/// has not. The only node of a region may, at once. Among several a follower is merely behind, and so is a leader that was
-/// deposed and has not noticed: whoever leads in one and the same term for as long as it takes to be given up is neither.
+/// Decides whether this node's disk has lost acknowledged data, when peers report changes from the
+/// local region that the node does not have.
+///
+/// In a single-node region, the loss is certain immediately. With several nodes, a follower may
+/// merely be behind, as may a leader that has not yet detected its replacement. A node that leads
+/// in the same term for longer than a deposed leader takes to step down is neither.
 #[derive(Debug, Default)]
 pub struct LossWatch(BTreeMap<PartitionId, Missing>);
 
 impl LossWatch {
-    /// Nothing of the partition's own region is missing, or this node does not lead it.
+    /// Resets a partition that is missing no local changes or that this node does not lead.
     pub fn clear(&mut self, partition: PartitionId) {
         self.0.remove(&partition);
     }
 
-    /// Changes of the own region are missing in a partition that this node leads since `term`.
+    /// Records that local changes are missing from a partition that this node leads in `term`.
+    /// Returns whether they have been missing long enough to be considered lost.
     #[must_use]
     pub fn is_lost(&mut self, partition: PartitionId, term: Term, now: Tick) -> bool {
         let new = || Missing {
@@ -146,7 +157,6 @@ impl LossWatch {
         }
         missing.lasted_ms += now.millis_since(missing.looked_at).min(LOOK_MS_MAX);
         missing.looked_at = now;
-        // `>=`: at exactly the limit it has lasted long enough.
         missing.lasted_ms >= limits::OWN_LOSS_AFTER_MS
     }
 }
@@ -207,7 +217,7 @@ mod tests {
     fn a_region_has_answered_when_the_leaders_of_all_partitions_have() {
         let mut answers = RegionAnswers::new([P, Q]);
         assert!(!answers.is_complete());
-        // It is behind in what it does not lead, and says so of both.
+        // The node reports both partitions, but lags in the partition it does not lead.
         answers.take(&leads(&[(P, 1)]), [(P, vector(5)), (Q, vector(1))]);
         assert!(!answers.is_complete(), "the leader of Q has not responded");
         answers.take(&Leads::nothing(), []);
@@ -233,7 +243,8 @@ mod tests {
         assert_eq!(answers.into_vectors(), [(P, vector(9))].into());
     }
 
-    /// Looks each 200 ms from one moment to another; whether the last one finds a loss.
+    /// Checks every 200 ms from `from_ms` to `to_ms` and returns whether the last check detected a
+    /// loss.
     fn watch(watch: &mut LossWatch, term: u64, from_ms: u64, to_ms: u64) -> bool {
         let looks = (from_ms..=to_ms).step_by(200);
         looks.fold(false, |_, ms| watch.is_lost(P, Term(term), Tick::from_millis(ms)))
@@ -244,7 +255,7 @@ mod tests {
         let mut losses = LossWatch::default();
         let limit = limits::OWN_LOSS_AFTER_MS;
         assert!(!watch(&mut losses, 1, 0, limit - 200));
-        // Elected anew, it has applied all that there was before it began.
+        // A re-elected leader has applied all earlier entries, so the timer restarts.
         assert!(!watch(&mut losses, 2, limit, 2 * limit - 200));
         assert!(watch(&mut losses, 2, 2 * limit, 2 * limit));
         let now = Tick::from_millis(2 * limit);
@@ -260,7 +271,7 @@ mod tests {
     fn a_leader_that_was_frozen_has_not_led_meanwhile() {
         let mut losses = LossWatch::default();
         assert!(!watch(&mut losses, 1, 0, 0));
-        // What has come meanwhile is looked at in one moment.
+        // Reports queued during the pause are all processed at the same instant.
         for _ in 0..100 {
             assert!(!watch(&mut losses, 1, 60_000, 60_000));
         }

@@ -1,4 +1,4 @@
-//! Replication between regions as state machines: what to ship, what to hold, what to fetch, what to forget.
+//! State machines for cross-region replication: shipping, buffering, catch-up and log retention.
 
 pub mod catch_up;
 pub mod filling;

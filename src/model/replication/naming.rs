@@ -1,42 +1,45 @@
-//! Whether a region may go on under the name that its data folder has for it.
+//! Decides at startup whether the region can keep its replica ID or must start a new incarnation.
 //!
-//! A disk may have been set back to an older state, as with the snapshot of a virtual machine. The region would then name new
-//! changes as it has named others before, and these would be lost silently. The disk cannot tell; other regions can, which have got
-//! those changes. So after a start nothing is written under the old name before all of them have said how far they know the region
-//! to have come. Where one of them does not say so in time, the region begins a new incarnation, whose changes cannot be
-//! confused with any: it costs an entry in vectors, and no write waits for a region that is away. One that lies can cause no more than that.
+//! A disk may have been rolled back, for example to a virtual machine snapshot. The region would
+//! then reuse sequence numbers, and changes would be lost silently. Only peers that received the
+//! earlier changes can detect the rollback. After startup, the region therefore does not write
+//! under its old replica ID until every peer has reported which of the region's changes it has.
+//!
+//! If a peer does not report in time, the region starts a new incarnation, whose changes cannot
+//! collide with earlier ones. This costs one version vector entry and keeps writes from blocking on
+//! an unreachable region. A false report can at worst cause a new incarnation.
 
 use crate::model::ids::{Incarnation, RegionId, ReplicaId, Seq};
 use crate::model::limits;
 use crate::model::mutation::{self, Mutation};
 use crate::model::replication::filling::Told;
 
-/// What to do about the name.
+/// Whether to keep the current replica ID.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Naming {
-    /// Nobody knows more changes of it than the disk has.
+    /// No peer has changes from this replica that are missing on disk.
     Keep,
-    /// A new incarnation begins, after this one, which is the latest that anybody knows.
+    /// Start a new incarnation.
     BeginAnew {
-        /// See there.
+        /// Latest incarnation known to any region. The new incarnation must be later.
         after: Incarnation,
-        /// For people.
+        /// Human-readable explanation.
         why: String,
     },
-    /// Some regions have not said anything yet.
+    /// Some regions have not reported yet.
     Wait,
 }
 
-/// What one partition has of its own region's changes, and what each other region has said of it.
+/// The local replica's progress in one partition, according to the disk and to each peer.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct OwnChanges {
-    /// The last one that is here.
+    /// Sequence number of the last local change on disk.
     pub applied: Seq,
-    /// What the others have.
+    /// Each peer's report for the partition.
     pub told: Vec<(RegionId, Told)>,
 }
 
-/// Decides about the name `own`, `waited_ms` after the start.
+/// Decides whether to keep the replica ID `own`, `waited_ms` after startup.
 #[must_use]
 pub fn decide(own: ReplicaId, partitions: &[OwnChanges], waited_ms: u64) -> Naming {
     let told = partitions.iter().flat_map(|changes| &changes.told);
@@ -68,7 +71,7 @@ pub fn decide(own: ReplicaId, partitions: &[OwnChanges], waited_ms: u64) -> Nami
                          recovered from that region"
                     ));
                 }
-                // Who has nothing of the partition has forgotten what it knew, for good.
+                // A peer that needs a resync has permanently lost whatever it had of the partition.
                 Told::Has(_) | Told::Lacks => {}
                 Told::Silent => silent = Some(*region),
             }
@@ -76,7 +79,6 @@ pub fn decide(own: ReplicaId, partitions: &[OwnChanges], waited_ms: u64) -> Nami
     }
     match silent {
         None => Naming::Keep,
-        // `<`: so long is long enough.
         Some(_) if waited_ms < limits::NAMING_TIMEOUT_MS => Naming::Wait,
         Some(_) if mutation::is_on(Mutation::TrustDiskWithoutPeers) => Naming::Keep,
         Some(region) => begin_anew(format!(

@@ -1,10 +1,15 @@
-//! What this region still owes one peer: per partition the peer's watermark, how far was sent, and what is on its way.
+//! Shipping state for one peer: the watermark, send position and in-flight commits of each
+//! partition.
 //!
-//! Invariant 8: a watermark moves only on what the peer says it has applied durably, and never back while a connection
-//! lasts; a new connection starts from what the peer says then, which is less if it has lost data. It never covers changes that were not made
-//! yet ([`Outbox::bound`]). What is on its way is bounded by changes and bytes, for all partitions together and for each, so that
-//! one that does not move cannot stop the others; of each also by commits, since the peer holds back only so many. The log itself is the
-//! queue (lesson 9). Partitions that a peer names and that do not exist are ignored: no peer may cause a panic.
+//! Invariant 8: a watermark advances only when the peer reports changes as durably applied, and
+//! never regresses during a connection. A new connection starts from the watermark that the peer
+//! then reports, which is lower if the peer has lost data. A watermark never covers changes that do
+//! not exist yet ([`Outbox::bound`]).
+//!
+//! In-flight changes and bytes are limited in total and per partition, so that a stalled partition
+//! cannot block the rest. In-flight commits are also limited per partition, because the peer's
+//! inbox is bounded. The log itself serves as the queue (lesson 9). Unknown partition IDs from a
+//! peer are ignored, because a peer must not be able to cause a panic.
 
 use std::collections::VecDeque;
 
@@ -20,19 +25,23 @@ struct InFlight {
     size_bytes: usize,
 }
 
-/// Why nothing is sent to a peer for one partition.
+/// Reason that shipping of a partition to a peer is paused.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Hold {
-    /// The peer refused for now; it is tried again then.
+    /// The peer rejected a batch temporarily. Shipping resumes at this time.
     Until(Tick),
-    /// The peer cannot apply an entry: only this partition stops, until the link is made anew (lesson 12).
+    /// The peer cannot apply an entry. Only this partition stops, until the link reconnects (lesson
+    /// 12).
     Stopped(String),
-    /// The log no longer has what the peer needs next. Lifted when the peer gets it from elsewhere.
+    /// The next entries that the peer needs have been truncated. Lifted when the peer obtains them
+    /// elsewhere.
     Resync,
-    /// The log does not have what the peer would need next by what it told before this node shipped to it. Whoever led until
-    /// then may have heard more, and have cut the log by that: the peer's next word decides.
+    /// The next entries that the peer needs appear to be truncated, but its watermark predates this
+    /// node shipping to it. The previous leader may have truncated the log based on a newer
+    /// watermark, so wait for the peer's next report.
     Untold,
-    /// The peer says that it does not lead the partition. Lifted when it tells again that it does.
+    /// The peer reported that it does not lead the partition. Lifted when it claims leadership
+    /// again.
     NotLeader,
 }
 
@@ -53,32 +62,35 @@ impl Load {
         self.bytes -= flight.size_bytes;
     }
 
-    /// Whether it is under one `share`-th of the limits. `<`: one batch more may go over by its own size.
+    /// Returns whether the load is below the limits divided by `share`. The next batch may exceed
+    /// the limits by up to its own size.
     fn is_under(&self, share: usize) -> bool {
         self.changes < limits::UNACKED_CHANGES_MAX / share as u64
             && self.bytes < limits::UNACKED_BYTES_MAX / share
     }
 }
 
-/// One partition's share of an outbox.
+/// Shipping state of one partition.
 #[derive(Debug, Default)]
 struct Share {
     watermark: VersionVector,
-    /// The last change sent of each own replica, where that is beyond the watermark.
+    /// Last change sent for each local replica, if beyond the watermark.
     sent: VersionVector,
     in_flight: VecDeque<InFlight>,
     load: Load,
     hold: Option<Hold>,
-    /// Not this node's or not this peer's business: another node of either region leads the partition, or none.
+    /// Whether the partition is not shipped over this link, because this node or the peer does not
+    /// lead it.
     is_elsewhere: bool,
-    /// The peer has said what it has since the partition is shipped to it.
+    /// Whether the peer has reported its watermark since the partition was routed to it.
     is_told: bool,
-    /// The log has lacked what the peer needs since something was sent last.
+    /// Whether a log gap has been confirmed since the last commit was sent.
     has_lacked: bool,
 }
 
 impl Share {
-    /// Whether more may be on its way. Else the next acknowledgement sets in motion what waits.
+    /// Returns whether more commits may be in flight. If not, shipping resumes on the next
+    /// acknowledgment.
     fn has_room(&self) -> bool {
         self.load.is_under(limits::UNACKED_SHARES) && self.in_flight.len() < limits::UNACKED_COMMITS_MAX
     }
@@ -92,7 +104,7 @@ impl Share {
     }
 }
 
-/// Everything on its way to one peer.
+/// Tracks the commits in flight to one peer.
 #[derive(Debug)]
 pub struct Outbox {
     shares: Vec<Share>,
@@ -100,7 +112,7 @@ pub struct Outbox {
 }
 
 impl Outbox {
-    /// An outbox for a peer of which nothing is known.
+    /// Creates an outbox with empty watermarks.
     #[must_use]
     pub fn new(partitions: usize) -> Self {
         let mut shares = Vec::new();
@@ -115,8 +127,9 @@ impl Outbox {
         &self.shares[usize::from(partition.0)]
     }
 
-    /// A link was made: the peer says what it has. Everything unacknowledged is sent again from there. Nothing of what
-    /// was known stays, but for who leads what: a peer that lost its data does not name what it lost, and is sent it again.
+    /// Resets the outbox to the watermarks that the peer reported on a new connection, so
+    /// unacknowledged commits are resent. Only the routing is preserved. A peer that has lost a
+    /// partition omits its watermark and is sent the changes again.
     pub fn restart(&mut self, watermarks: impl IntoIterator<Item = (PartitionId, VersionVector)>) {
         self.load = Load::default();
         for share in &mut self.shares {
@@ -133,7 +146,7 @@ impl Outbox {
         }
     }
 
-    /// The peer says that it has durably applied `watermark`.
+    /// Records that the peer has durably applied `watermark`.
     pub fn acknowledge(&mut self, partition: PartitionId, watermark: &VersionVector) {
         let Some(share) = self.shares.get_mut(usize::from(partition.0)) else {
             return;
@@ -153,13 +166,14 @@ impl Outbox {
             }
         }
         if share.hold == Some(Hold::Resync) {
-            // Another region may have brought the peer what the log lacks: look again.
+            // Another region may have supplied the truncated entries, so check again.
             share.hold = None;
         }
     }
 
-    /// Of a replica of this region only so much was made: the peer cannot have more, whatever it says. What is made later would else count as
-    /// acknowledged before it was sent. Returns whether the peer had claimed more.
+    /// Clamps the watermark to `last`, the latest change of a local replica. Otherwise, future
+    /// changes would count as acknowledged before they were sent. Returns whether the peer had
+    /// claimed more.
     pub fn bound(&mut self, partition: PartitionId, last: Dot) -> bool {
         let Some(share) = self.shares.get_mut(usize::from(partition.0)) else {
             return false;
@@ -172,7 +186,8 @@ impl Outbox {
         claims_more
     }
 
-    /// The peer wants a partition again, from its watermark on, after `hold` if there is one.
+    /// Rewinds a partition to the peer's watermark. Resending starts once `hold`, if any, is
+    /// lifted.
     pub fn rewind(&mut self, partition: PartitionId, hold: Option<Hold>) {
         let Some(share) = self.shares.get_mut(usize::from(partition.0)) else {
             return;
@@ -185,10 +200,12 @@ impl Outbox {
         share.hold = hold;
     }
 
-    /// Whether a partition is shipped to the peer: this node and the peer lead it in their regions. Returns whether that is
-    /// new. What was sent and not acknowledged is forgotten either way: nobody answers for it any more, and whoever leads next
-    /// is sent it from its own watermark on. That has everything that its region has acknowledged, since a leader begins with
-    /// what its predecessors have applied.
+    /// Sets whether a partition is shipped to the peer, which requires both nodes to lead it in
+    /// their regions. Returns whether the routing changed.
+    ///
+    /// Any change discards the in-flight state, because no acknowledgment will follow. Shipping to
+    /// the next leader starts from that leader's watermark. A new leader has everything its
+    /// predecessors applied, so the watermark covers everything its region acknowledged.
     pub fn route(&mut self, partition: PartitionId, is_shipped: bool) -> bool {
         let Some(share) = self.shares.get_mut(usize::from(partition.0)) else {
             return false;
@@ -202,8 +219,8 @@ impl Outbox {
         true
     }
 
-    /// The peer has told once more what it leads and what it has, which is noted already: what it has refused for not leading it
-    /// may be sent again, if it is still to be shipped to it, and so may what waited for its word. Returns whether there was any.
+    /// Lifts the holds that were waiting for the peer's next report. Call this after recording the
+    /// leadership and watermarks from the report. Returns whether any hold was lifted.
     pub fn told_again(&mut self) -> bool {
         let mut was_held = false;
         for share in &mut self.shares {
@@ -216,7 +233,8 @@ impl Outbox {
         was_held
     }
 
-    /// The log does not have what the peer needs next. Returns whether that is sure and new: it is found again with each word of the peer.
+    /// Pauses a partition because the log is missing the next entries that the peer needs. The gap
+    /// is rediscovered on every report, so this returns `true` only when it is first confirmed.
     pub fn lacks(&mut self, partition: PartitionId) -> bool {
         let share = &mut self.shares[usize::from(partition.0)];
         let is_sure = share.is_told;
@@ -226,7 +244,7 @@ impl Outbox {
         is_new
     }
 
-    /// Takes note of a commit that goes out.
+    /// Records a commit as in flight.
     pub fn sent(&mut self, partition: PartitionId, last: Dot, changes: u64, size_bytes: usize) {
         let share = &mut self.shares[usize::from(partition.0)];
         share.has_lacked = false;
@@ -241,7 +259,7 @@ impl Outbox {
         share.sent.merge(&[last].into_iter().collect());
     }
 
-    /// The seq of `replica` that is due next.
+    /// Returns the next sequence number of `replica` to send.
     #[must_use]
     pub fn next_seq(&self, partition: PartitionId, replica: &ReplicaId) -> Seq {
         let share = self.share(partition);
@@ -252,7 +270,8 @@ impl Outbox {
             .saturating_add(1)
     }
 
-    /// How many changes of `own_region` in `vector` were not sent yet; those that are held back do not count.
+    /// Returns the number of unsent changes from `own_region` in `vector`, or 0 if the partition is
+    /// blocked.
     #[must_use]
     pub fn waiting(&self, partition: PartitionId, own_region: RegionId, vector: &VersionVector) -> u64 {
         if !self.share(partition).may_wait() {
@@ -263,46 +282,46 @@ impl Outbox {
             .sum()
     }
 
-    /// Whether more may be sent now.
+    /// Returns whether the total in-flight load is below the limits.
     #[must_use]
     pub fn has_room(&self) -> bool {
         self.load.is_under(1)
     }
 
-    /// Whether nothing is on its way.
+    /// Returns whether no changes are in flight.
     #[must_use]
     pub fn is_idle(&self) -> bool {
         self.load.changes == 0
     }
 
-    /// Whether a partition may be sent at `now`; a hold that has passed is lifted.
+    /// Returns whether a partition may be sent at `now`, and lifts its hold if it has expired.
     pub fn may_send(&mut self, partition: PartitionId, now: Tick) -> bool {
         let share = &mut self.shares[usize::from(partition.0)];
-        // `<=`: at the named time it may.
         if matches!(&share.hold, Some(Hold::Until(at)) if *at <= now) {
             share.hold = None;
         }
         !share.is_elsewhere && share.hold.is_none() && share.has_room()
     }
 
-    /// How many more commits of a partition the peer has room for, though it may not have applied any of those before them.
+    /// Returns how many more commits of a partition the peer can buffer, even if it has applied
+    /// none of the commits in flight.
     #[must_use]
     pub fn places(&self, partition: PartitionId) -> usize {
         limits::UNACKED_COMMITS_MAX.saturating_sub(self.share(partition).in_flight.len())
     }
 
-    /// Holds a partition back.
+    /// Pauses shipping of a partition.
     pub fn hold(&mut self, partition: PartitionId, hold: Hold) {
         self.shares[usize::from(partition.0)].hold = Some(hold);
     }
 
-    /// What the peer has durably applied, as far as it has said.
+    /// Returns the changes that the peer has reported as durably applied.
     #[must_use]
     pub fn watermark(&self, partition: PartitionId) -> &VersionVector {
         &self.share(partition).watermark
     }
 
-    /// The holds there are.
+    /// Returns the holds of all paused partitions.
     pub fn holds(&self) -> impl Iterator<Item = &Hold> {
         self.shares.iter().filter_map(|share| share.hold.as_ref())
     }
@@ -451,13 +470,13 @@ mod tests {
         assert!(new.may_send(PartitionId(0), now), "routing is per partition");
         old.acknowledge(P, &vector(3));
         old.sent(P, dot(7), 4, 100);
-        // Both hear by heartbeats what their peers have applied.
+        // Both outboxes receive their peer's watermark through heartbeats.
         new.acknowledge(P, &vector(4));
         assert!(old.route(P, false) && new.route(P, true));
         assert!(old.is_idle() && old.has_room() && !old.may_send(P, now));
         assert!(new.may_send(P, now));
         assert_eq!((next(&new), new.waiting(P, own, &vector(9))), (5, 5));
-        // The leadership comes back.
+        // Leadership returns to the old leader.
         assert!(old.route(P, true));
         assert_eq!(
             next(&old),

@@ -1,21 +1,21 @@
-//! When changes go to a peer: batches cost both sides the same whether one change is in them or a hundred, and a change that waits
-//! for others comes later.
+//! Decides when to ship changes to a peer. A batch has the same overhead on both sides whether it
+//! holds one change or a hundred, but waiting for more changes adds latency.
 
 use std::time::Duration;
 
 use crate::model::tick::Tick;
 
-/// What to do with changes that wait.
+/// When to ship the pending changes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Due {
-    /// All of them go.
+    /// Ship all pending changes immediately.
     Now,
-    /// Those of one lane go when this has passed. All lanes at a time would be as many batches, but what each sets in motion here and
-    /// at the peer would fall on one moment, for which local requests wait.
+    /// Ship one lane after this delay. Shipping all lanes at once would take the same number of
+    /// batches, but would cause a burst of work on both sides that delays local requests.
     Turn(Duration),
 }
 
-/// How fast batches follow each other to one peer.
+/// Paces the batches sent to one peer.
 #[derive(Debug)]
 pub struct Pace {
     delay: Duration,
@@ -25,7 +25,8 @@ pub struct Pace {
 }
 
 impl Pace {
-    /// A change waits for others for up to `delay`, in which all `lanes` have their turn, unless `batch_changes` are there.
+    /// Creates a pacer that delays a change by up to `delay`, unless `batch_changes` changes are
+    /// pending. Each of the `lanes` ships once per `delay`.
     #[must_use]
     pub fn new(delay: Duration, lanes: u16, batch_changes: usize) -> Self {
         Self {
@@ -36,23 +37,25 @@ impl Pace {
         }
     }
 
-    /// A batch went.
+    /// Records that a batch was shipped.
     pub fn note_shipped(&mut self, now: Tick) {
         self.shipped_at = Some(now);
     }
 
-    /// Whether so many changes fill a batch, which waits for nothing.
+    /// Returns whether `waiting` changes fill a batch. Full batches ship immediately.
     #[must_use]
     pub fn is_full(&self, waiting: u64) -> bool {
         waiting >= self.batch_changes
     }
 
-    /// What to do while so many changes wait; `is_idle` when the peer has acknowledged everything.
+    /// Decides when to ship `waiting` pending changes. `is_idle` means that the peer has
+    /// acknowledged everything.
     #[must_use]
     pub fn due(&self, waiting: u64, is_idle: bool, now: Tick) -> Due {
         let has_rested = |time| self.shipped_at.is_none_or(|at| at.plus(time) <= now);
-        // Over a distance something is always unacknowledged, and a single change would wait for others that do not come. Close by
-        // everything is acknowledged at once, and each change would go alone.
+        // Idleness alone is a poor signal. A high-latency link is rarely idle, so an isolated
+        // change would wait needlessly. A low-latency link is nearly always idle, so every change
+        // would ship alone.
         let is_rare = has_rested(self.delay) || (is_idle && has_rested(self.turn));
         if is_rare || self.is_full(waiting) {
             Due::Now

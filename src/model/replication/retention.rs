@@ -1,5 +1,6 @@
-//! What the log may forget (design rule 9): entries that every peer's watermark covers; and, when the log would pass
-//! its limit, the oldest ones, which turns the peers that still need them to `resync` instead of filling the disk.
+//! Log retention (design rule 9). Entries are truncated once every peer's watermark covers them. If
+//! the log exceeds its size limit, the oldest entries are truncated regardless. Peers that still
+//! need them must then resync, but the disk does not fill up.
 
 use serde::{Deserialize, Serialize};
 
@@ -7,15 +8,16 @@ use crate::model::ids::{LogIndex, PartitionCount, PartitionId, Seq};
 use crate::model::mutation::{self, Mutation};
 use crate::model::vector::{Dot, VersionVector};
 
-/// A cut of so many bytes is made at once.
+/// Truncations of at least this size are never deferred.
 const CUT_BYTES_MIN: u64 = 64 * 1024;
-/// How many partitions may have a smaller cut in one round.
+/// Maximum number of partitions per round that may truncate less than `CUT_BYTES_MIN`.
 const SMALL_CUTS_MAX: u16 = 4;
 
-/// The fewest bytes that are worth a cut of a partition's log in a round, while the logs are within their limit.
+/// Returns the minimum number of bytes worth truncating from a partition's log in `round`, while
+/// the logs are within their size limit.
 ///
-/// Partitions take turns for small cuts. Each cut is a write, and after each RocksDB sorts all range tombstones of its memtable anew while
-/// readers wait.
+/// Small truncations rotate among the partitions. Each truncation is a write, after which RocksDB
+/// re-sorts all range tombstones in the memtable while readers wait.
 pub fn cut_bytes_min(partition: PartitionId, count: PartitionCount, round: u32) -> u64 {
     let turns = count.get().div_ceil(SMALL_CUTS_MAX);
     match u32::from(partition.0 % turns) == round % u32::from(turns) {
@@ -24,7 +26,7 @@ pub fn cut_bytes_min(partition: PartitionId, count: PartitionCount, round: u32) 
     }
 }
 
-/// A log entry, as far as forgetting it is concerned.
+/// The metadata of a log entry that is needed to plan a truncation.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct EntryMark {
     pub index: LogIndex,
@@ -33,39 +35,41 @@ pub struct EntryMark {
     pub size_bytes: u64,
 }
 
-/// How far a log is cut. The nodes of a region agree on it: the order of the fields is persisted.
+/// A log prefix to remove. Replicated through Raft, so the field order is part of the storage
+/// format.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Cut {
-    /// The first entry that goes.
+    /// Index of the first removed entry.
     pub from: LogIndex,
-    /// The first entry that stays.
+    /// Index of the first retained entry.
     pub first_index: LogIndex,
     pub size_bytes: u64,
-    /// Of each replica, the first change that goes.
+    /// First removed change of each replica.
     pub begins: VersionVector,
-    /// Of each replica, the last change that goes.
+    /// Last removed change of each replica.
     pub forgotten: VersionVector,
 }
 
-/// Looks at entries from the oldest on and says how many may go.
+/// Scans log entries, oldest first, to find the prefix that can be truncated.
 #[derive(Debug)]
 pub struct Cutter {
     covered: VersionVector,
-    /// Bytes that must go whether or not everybody has them.
+    /// Bytes that must be removed even if a peer still needs them.
     excess_bytes: u64,
     cut: Cut,
 }
 
 impl Cutter {
-    /// `watermarks`: of every peer, none left out; a peer never heard of counts with an empty vector. `excess_bytes`:
-    /// what the log has over its limit.
+    /// Creates a planner. `watermarks` must include every peer, with an empty version vector for a
+    /// peer that has never reported. `excess_bytes` is the amount by which the log exceeds its
+    /// limit.
     pub fn new<'a>(
         first_index: LogIndex,
         watermarks: impl IntoIterator<Item = &'a VersionVector>,
         own: &VersionVector,
         excess_bytes: u64,
     ) -> Self {
-        // With no peers at all, everything that is applied here may go.
+        // Without peers, every applied entry can be truncated.
         let mut covered = own.clone();
         for watermark in watermarks {
             if mutation::is_on(Mutation::CutLogEarly) {
@@ -86,9 +90,10 @@ impl Cutter {
         }
     }
 
-    /// Looks at the next entry; false when it stays, and with it all later ones.
+    /// Adds the next entry to the truncation. Returns `false` if this entry, and therefore all
+    /// later entries, must be retained.
     pub fn consider(&mut self, entry: &EntryMark) -> bool {
-        // `<`: bytes over the limit go, the limit itself stays.
+        // Entries that a peer still needs are removed only until the log is within its limit.
         if !self.covered.covers(&entry.last) && self.cut.size_bytes >= self.excess_bytes {
             return false;
         }
@@ -101,7 +106,7 @@ impl Cutter {
         true
     }
 
-    /// The cut; none if nothing goes.
+    /// Returns the truncation, or `None` if no entry can be removed.
     pub fn finish(self) -> Option<Cut> {
         (self.cut.size_bytes > 0).then_some(self.cut)
     }

@@ -1,5 +1,6 @@
-//! Which changes of a peer have got lost on their way, as far as it can be told here: they are fetched then. A link with a long
-//! queue brings them all, each partition in its turn, and to fetch them too would only make the queue longer.
+//! Detects changes from a peer that appear to be lost in transit and must be fetched. A link that
+//! merely has a backlog eventually delivers the changes of every partition, and fetching them as
+//! well would only add to the backlog.
 
 use std::collections::BTreeMap;
 
@@ -8,17 +9,18 @@ use crate::model::limits;
 use crate::model::tick::Tick;
 use crate::model::vector::{Dot, VersionVector};
 
-/// A peer's own changes in all partitions that this node leads.
+/// Counts of the changes that originated at a peer, across all partitions that this node leads.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Totals {
-    /// Changes that are applied here.
+    /// Changes applied locally.
     pub applied: u64,
-    /// Changes that the peer has told of and that are not.
+    /// Changes advertised by the peer but not yet applied.
     pub missing: u64,
 }
 
 impl Totals {
-    /// Adds a partition: what `peer` has told of it, and what is applied here.
+    /// Adds one partition, given the version vector advertised by `peer` and the locally applied
+    /// vector.
     pub fn add(&mut self, peer: RegionId, told: &VersionVector, applied: &VersionVector) {
         for dot in told.iter().filter(|dot| dot.replica.region == peer) {
             let here = applied.get(&dot.replica);
@@ -28,30 +30,32 @@ impl Totals {
     }
 }
 
-/// A partition in which changes of the peer are missing and none comes in.
+/// A partition that is missing changes from the peer and is making no progress.
 #[derive(Debug)]
 struct Standstill {
     since: Tick,
-    /// What was applied of the peer's own then.
+    /// The peer's changes that were applied when the stall started.
     seen: VersionVector,
-    /// When so many changes are applied in all partitions, whatever was on its way before those that are missing has come.
+    /// Total applied count at which the backlog ahead of the missing changes has drained.
     passed_at: u64,
 }
 
-/// Tells partitions whose changes have got lost from those that wait for their turn.
+/// Distinguishes partitions whose changes were lost from partitions waiting behind a backlog.
 #[derive(Debug, Default)]
 pub struct StandstillWatch {
     partitions: BTreeMap<PartitionId, Standstill>,
     totals: Totals,
-    /// When changes of the peer came in last, in any partition.
+    /// Time at which any partition last received changes from the peer.
     moved_at: Tick,
 }
 
 impl StandstillWatch {
-    /// Looks at all partitions together; then [`StandstillWatch::is_stuck`] does at each.
+    /// Updates the totals. Call this before checking each partition with
+    /// [`StandstillWatch::is_stuck`].
     pub fn look(&mut self, totals: Totals, now: Tick) {
         if totals.applied < self.totals.applied {
-            // This node leads fewer partitions than before: what was counted then says nothing any more.
+            // This node leads fewer partitions than before, so the earlier counts are no longer
+            // comparable.
             self.partitions.clear();
         }
         if totals.applied != self.totals.applied {
@@ -60,13 +64,13 @@ impl StandstillWatch {
         self.totals = totals;
     }
 
-    /// Nothing is missing, or this node does not lead the partition.
+    /// Resets a partition that is missing no changes or that this node does not lead.
     pub fn clear(&mut self, partition: PartitionId) {
         self.partitions.remove(&partition);
     }
 
-    /// Whether what is missing of the peer's own changes does not come by itself any more: for a while none of them has come in,
-    /// and there was nothing left for which it could wait.
+    /// Returns whether the peer's `missing` changes must be fetched: the partition has made no
+    /// progress for a while, and no backlog explains the delay.
     #[must_use]
     pub fn is_stuck(
         &mut self,
@@ -86,7 +90,7 @@ impl StandstillWatch {
                 seq: applied.get(&dot.replica),
             })
             .collect();
-        // It waits for the others, not for itself.
+        // The backlog excludes this partition's missing changes.
         let own = missing
             .iter()
             .map(|dot| dot.seq.saturating_sub(seen.get(&dot.replica)));
@@ -100,11 +104,10 @@ impl StandstillWatch {
         if standstill.seen != seen {
             *standstill = begin();
         }
-        // `>=`: at exactly the limit it counts as stuck.
         let has_lasted = |since, time| now.millis_since(since) >= time;
         let has_queue = self.totals.applied < standstill.passed_at
             && !has_lasted(self.moved_at, limits::STUCK_AFTER_MS)
-            // What it waits for may be lost as well, while a little comes elsewhere.
+            // Cap the wait: the backlog may be lost too, while other changes trickle in.
             && !has_lasted(standstill.since, limits::STUCK_AFTER_MS_MAX);
         has_lasted(standstill.since, limits::STUCK_AFTER_MS) && !has_queue
     }
@@ -130,8 +133,9 @@ mod tests {
         [dot(seq)].into_iter().collect()
     }
 
-    /// Looks each half second while changes 1 to 5 of a partition are missing, and so many in all partitions; `rate` is
-    /// applied elsewhere in between. Gives the time at which the partition is stuck, in half seconds.
+    /// Returns the number of 500 ms polls until a partition missing changes 1 to 5 is stuck.
+    /// `missing` is the total across all partitions, and other partitions apply `rate` changes per
+    /// poll.
     fn stuck_at(missing: u64, rate: u64) -> Option<u64> {
         let mut watch = StandstillWatch::default();
         (0..60).find(|turn| {

@@ -1,4 +1,4 @@
-//! Writes: what clients want to have changed and under what conditions, and what became of it.
+//! Write requests, their preconditions and their results.
 
 use std::time::Duration;
 
@@ -14,21 +14,23 @@ use crate::model::record::{RecordId, RowId, Version};
 use crate::model::rows::Operation;
 use crate::model::rows::counter::CounterOverflow;
 
-/// What must hold of a register, a counter, a member of a set, a field of a map or an object for a write to it to be made (RFC 9110,
-/// 13.1). A counter is there while it has additions that were not reset, an object while its current version is no delete marker. Tags
-/// without quotes.
+/// Precondition for a write to a register, counter, set member, map field or object (RFC 9110,
+/// section 13.1).
+///
+/// A counter exists while it has additions that have not been reset. An object exists while its
+/// current version is not a delete marker. Entity tags are unquoted.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub enum Precondition {
-    /// Nothing.
+    /// The write is unconditional.
     #[default]
     None,
-    /// `If-Match: *`: it is there.
+    /// `If-Match: *`: the target exists.
     Exists,
-    /// `If-Match`: it is there with one of these tags.
+    /// `If-Match`: the target exists and has one of these entity tags.
     Matches(Vec<String>),
-    /// `If-None-Match: *`: it is not there.
+    /// `If-None-Match: *`: the target does not exist.
     Absent,
-    /// `If-None-Match`: it is not there with one of these tags.
+    /// `If-None-Match`: the target does not exist or has none of these entity tags.
     DiffersFrom(Vec<String>),
     /// The current version of an object has this timestamp in the region that executes the write.
     /// Guards a read-modify-write operation without involving the home region.
@@ -36,7 +38,8 @@ pub enum Precondition {
 }
 
 impl Precondition {
-    /// Whether what has this tag (none: it is not there) fulfils it.
+    /// Returns whether a target with entity tag `tag` satisfies the precondition. `None` means that
+    /// the target does not exist.
     #[must_use]
     pub fn holds(&self, tag: Option<&str>) -> bool {
         let among = |tags: &[String]| tag.is_some_and(|tag| tags.iter().any(|given| given == tag));
@@ -52,23 +55,21 @@ impl Precondition {
     }
 }
 
-/// A write as the partition gets it.
+/// A single write, as submitted to a partition.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct WriteRequest {
-    /// The namespace.
     pub namespace: Namespace,
-    /// The record's key.
     pub key: Key,
-    /// The policy of the namespace when the write is made, which the region says that makes it; the change carries it from here on.
+    /// The namespace's conflict policy at the time of the write. Set by the executing region and
+    /// replicated with the change.
     pub policy: ConflictPolicy,
-    /// What must hold first, where [`Self::has_entity_tag`].
+    /// Applies only if [`Self::has_entity_tag`] returns `true`.
     pub precondition: Precondition,
-    /// What to do.
     pub operation: Operation,
 }
 
 impl WriteRequest {
-    /// A write as a client asks for it.
+    /// Creates a write with the default conflict policy, last-writer-wins.
     #[must_use]
     pub fn new(namespace: Namespace, key: Key, precondition: Precondition, operation: Operation) -> Self {
         Self {
@@ -80,7 +81,7 @@ impl WriteRequest {
         }
     }
 
-    /// The record it is for.
+    /// Returns the ID of the target record.
     #[must_use]
     pub fn record(&self) -> RecordId {
         RecordId::new(
@@ -90,7 +91,8 @@ impl WriteRequest {
         )
     }
 
-    /// What policies call it. Parts of a record are written with it.
+    /// Returns the permission that the write requires. Any update to set members or map fields
+    /// counts as a put of the record.
     pub(super) fn permission(&self) -> Permission {
         match self.operation {
             Operation::PutRegister { .. }
@@ -110,7 +112,8 @@ impl WriteRequest {
         }
     }
 
-    /// The only row that it is for; none of writes of sets and maps that name several parts, or none, and of new versions of objects.
+    /// Returns the target row. Returns `None` for new object versions, and for set and map writes
+    /// that do not target exactly one member or field.
     #[must_use]
     pub fn row(&self) -> Option<RowId> {
         let record = self.record();
@@ -121,14 +124,14 @@ impl WriteRequest {
         Some(record.row())
     }
 
-    /// Whether it is about one thing with an entity tag, and so can have a precondition. Writes of sets and maps that name several parts,
-    /// or none, cannot.
+    /// Returns whether the write has a single target with an entity tag and can therefore have a
+    /// precondition. Set and map writes must target exactly one member or field.
     #[must_use]
     pub fn has_entity_tag(&self) -> bool {
         matches!(self.operation, Operation::PutObject { .. }) || self.row().is_some()
     }
 
-    /// About how many bytes of changes it can turn into.
+    /// Estimates the size of the changes that the write can produce.
     #[must_use]
     pub fn size_bytes(&self) -> usize {
         let name = self.namespace.as_str().len() + self.key.as_str().len() + 64;
@@ -136,12 +139,12 @@ impl WriteRequest {
     }
 }
 
-/// Writes that are made together, in one commit, or not at all: one, or the operations of a batch.
+/// A single write or a batch of writes, applied atomically in one commit.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Transaction {
-    /// At least one; all of one namespace and one partition.
+    /// One or more writes, all in the same namespace and partition.
     pub writes: Vec<WriteRequest>,
-    /// Set where the client may send it again.
+    /// Idempotency key that makes retries safe.
     pub idempotency: Option<Idempotency>,
     /// Bucket settings that the writes are based on. The partition rejects the transaction if the
     /// settings have changed since.
@@ -149,7 +152,7 @@ pub struct Transaction {
 }
 
 impl Transaction {
-    /// A single write.
+    /// Creates a transaction with one write.
     #[must_use]
     pub fn single(write: WriteRequest) -> Self {
         Self {
@@ -159,7 +162,8 @@ impl Transaction {
         }
     }
 
-    /// Whether it has a precondition that writes of other regions can break. Uploads are written by one region alone.
+    /// Returns whether the transaction has a precondition that writes in other regions can
+    /// invalidate. Uploads are excluded because only one region writes them.
     #[must_use]
     pub fn is_conditional(&self) -> bool {
         let is_conditional = |write: &WriteRequest| {
@@ -178,20 +182,20 @@ impl Transaction {
         writes.any(|write| write.operation.record_type().has_chunks())
     }
 
-    /// The most changes that it can turn into.
+    /// Returns the maximum number of changes that the transaction can produce.
     #[must_use]
     pub fn changes_max(&self) -> usize {
         let changes = self.writes.iter().map(|write| write.operation.changes_max());
         changes.sum()
     }
 
-    /// About how many bytes of changes it can turn into.
+    /// Estimates the size of the changes that the transaction can produce.
     #[must_use]
     pub fn size_bytes(&self) -> usize {
         self.writes.iter().map(WriteRequest::size_bytes).sum()
     }
 
-    /// Makes it later than it was asked for: lives begin when writes are made.
+    /// Postpones expiration times by `waited`, because a TTL starts when the write executes.
     pub fn postpone(&mut self, waited: Duration) {
         for write in &mut self.writes {
             if let Operation::PutRegister { content, .. } = &mut write.operation {
@@ -200,7 +204,7 @@ impl Transaction {
         }
     }
 
-    /// See [`WriteRequest::policy`].
+    /// Sets [`WriteRequest::policy`] on every write.
     pub fn set_policy(&mut self, policy: ConflictPolicy) {
         for write in &mut self.writes {
             write.policy = policy;
@@ -208,47 +212,45 @@ impl Transaction {
     }
 }
 
-/// What a write did.
+/// Result of a successful write.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Applied {
-    /// The version of the last change; none if there was nothing to change.
+    /// Version of the last change, or `None` if the write was a no-op.
     pub version: Option<Version>,
-    /// The entity tag, right after it, of the register, counter, member or field that it was for; none if that is not there
-    /// any more, if it was for several, and of a register that shows others beside what was written, which the client has
-    /// not seen.
+    /// Entity tag of the register, counter, member or field immediately after the write. `None` if
+    /// the target no longer exists, if the write had several targets, or if the register has
+    /// siblings that the client has not seen.
     pub tag: Option<String>,
-    /// What else there is to say.
     pub effect: WriteEffect,
 }
 
-/// What a write did, by operation.
+/// Operation-specific result of a write.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum WriteEffect {
-    /// It was written or deleted, and there is nothing else to say.
+    /// The target was written or deleted.
     Written,
-    /// A counter has this value now.
+    /// A counter was updated.
     Counter {
-        /// The value in this region.
+        /// The new value in this region.
         value: i128,
     },
-    /// Members or fields that came new (fields: were set), and that went.
+    /// A set or map was updated.
     Parts {
-        /// Members that were not there before; fields that were set.
+        /// Number of new members, or of fields that were set.
         added: usize,
-        /// Members or fields that were there before.
+        /// Number of existing members or fields that were removed.
         removed: usize,
     },
-    /// A version of an object was removed that was a delete marker.
+    /// The removed object version was a delete marker.
     DeleteMarkerRemoved,
 }
 
-/// Why a write was not made.
+/// Reason that a write was rejected.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error, Serialize, Deserialize)]
 pub enum WriteRefusal {
-    /// The precondition does not hold.
     #[error("the precondition does not hold: {}", current_text(.current.as_deref()))]
     PreconditionFailed {
-        /// The tag of what it is about; none if that is not there.
+        /// The target's entity tag, or `None` if the target does not exist.
         current: Option<String>,
     },
     /// A counter's total would overflow.
@@ -259,10 +261,7 @@ pub enum WriteRefusal {
         "the register has reached the limit of {count} siblings: read them and write back a \
          merged value with Atoll-Context"
     )]
-    TooManySiblings {
-        /// How many.
-        count: usize,
-    },
+    TooManySiblings { count: usize },
     /// The transaction exceeds [`limits::TRANSACTION_READ_BYTES_MAX`].
     #[error(
         "the registers and map fields that this request touches store more than {} bytes: split it into requests with fewer keys or fields",
@@ -271,13 +270,12 @@ pub enum WriteRefusal {
     ReadLimitExceeded,
 }
 
-/// Why a transaction was not made: one of its writes was refused, and so all of them.
+/// Rejection of a whole transaction because one of its writes was rejected.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error, Serialize, Deserialize)]
 #[error("the batch was rejected because operation {position} failed: {refusal}")]
 pub struct BatchRefusal {
-    /// Which of its writes, counted from 0.
+    /// Zero-based index of the rejected write.
     pub position: usize,
-    /// Why.
     pub refusal: WriteRefusal,
 }
 

@@ -1,4 +1,4 @@
-//! Random clients and a random network for [`super::harness_test`].
+//! Generates random client operations and network events for [`super::harness_test`].
 
 use std::sync::Arc;
 
@@ -14,36 +14,38 @@ use crate::model::record::{RecordId, RecordType, Version};
 use crate::model::request::{Operation, Precondition, WriteRequest};
 use crate::model::rows::Row;
 
-/// What one client asks for. Numbers are taken modulo what there is.
+/// A client operation. Each `Index` selects from the items that exist when the operation runs.
 #[derive(Debug, Clone)]
 pub(super) enum Act {
     Put(u8, ConflictPolicy),
-    /// With the siblings of a replica as its context, those whose bits are set; the replica can be another one.
+    /// Writes a register with a causal context: the siblings that the bit mask selects on the given
+    /// replica, which need not be the writer.
     PutBack(u8, ConflictPolicy, Index, u8),
     Delete(u8, ConflictPolicy),
     Add(u8, i64),
-    /// Only of counters beyond the first, which is left for the reference.
+    /// Resets a counter. Counter 0 is never reset, because it is compared with the reference model.
     Reset(u8),
     Set(u8, Vec<u8>, Vec<u8>),
     Map(u8, Vec<u8>, Vec<u8>),
-    /// A version of an object, or a delete marker; beside the others or not.
+    /// Writes an object version or a delete marker, with or without versioning.
     Object(u8, bool, bool),
-    /// A version goes, or gets tags; which is there at a replica, which can be another one.
+    /// Removes, expires or tags a version read from the given replica, which need not be the
+    /// writer.
     Version(u8, bool, Index, Index),
-    /// Parts of an upload.
+    /// Sets and removes parts of a multipart upload.
     Upload(u8, Vec<u8>, Vec<u8>),
 }
 
-/// What happens next in the world.
+/// A simulation step.
 #[derive(Debug, Clone)]
 pub(super) enum Step {
     Write(Index, Vec<Act>),
-    /// Mostly of something new to the target, sometimes of anything.
+    /// Delivers one commit. If the flag is set, picks a commit that the target has not applied.
     Deliver(Index, Index, bool),
-    /// Everything that the source has goes to the target.
+    /// Delivers every commit that the source has applied to the target.
     Sync(Index, Index),
     Wait(u64),
-    /// The replica's region is admitted anew.
+    /// Starts a new incarnation of the replica.
     Readmit(Index),
 }
 
@@ -89,19 +91,19 @@ pub(super) fn steps(
     prop::collection::vec(step, 1..40)
 }
 
-/// Told of everything that happens, in order.
+/// Callbacks for simulation events, invoked in order.
 pub(super) trait Witness {
-    /// Right before a replica is asked.
+    /// Called before a replica executes write requests.
     fn will_write(&mut self, _world: &World, _replica: usize, _requests: &[WriteRequest]) {}
-    /// Right after, if there was something to change.
+    /// Called after a write that produced a commit.
     fn wrote(&mut self, _world: &World, _replica: usize, _commit: usize) {}
-    /// After a replica has applied commits of others that one delivery has let through.
+    /// Called after each delivery with the remote commits that the replica applied as a result.
     fn applied(&mut self, _world: &World, _replica: usize, _commits: &[usize]) {}
 }
 
 impl Witness for () {}
 
-/// Lets everything happen, then brings everything to everybody.
+/// Runs `steps`, then delivers every commit to every replica.
 pub(super) fn run(replicas: usize, steps: &[Step], witness: &mut impl Witness) -> World {
     let mut world = World::new(replicas);
     for (number, step) in steps.iter().enumerate() {
@@ -124,7 +126,7 @@ fn take(world: &mut World, number: usize, step: &Step, witness: &mut impl Witnes
             let acts = acts.iter().enumerate();
             let requests: Vec<_> = acts
                 .map(|(i, act)| match number % 4 {
-                    // Several write the same now and then.
+                    // Occasionally write identical values.
                     0 => request(world, act, "same"),
                     _ => request(world, act, &format!("{number}.{i}")),
                 })
@@ -244,7 +246,7 @@ fn request(world: &World, act: &Act, value: &str) -> WriteRequest {
     }
 }
 
-/// The record that acts on `key` are about.
+/// Returns the ID of the record that operations on `key` target.
 pub(super) fn record(record_type: RecordType, key: u8) -> RecordId {
     let key = Key::new(&format!("key-{key}")).unwrap();
     RecordId::new("shop".parse().unwrap(), record_type, key)
@@ -265,7 +267,7 @@ fn siblings(world: &World, key: u8, reader: &Index, mask: u8) -> Vec<Version> {
     }
 }
 
-/// Objects with the same value are the same.
+/// Builds an object version. Equal arguments produce equal objects.
 fn object(value: &str, is_delete_marker: bool) -> Arc<ObjectVersion> {
     Arc::new(ObjectVersion {
         is_delete_marker,
@@ -276,7 +278,8 @@ fn object(value: &str, is_delete_marker: bool) -> Arc<ObjectVersion> {
     })
 }
 
-/// A version of an object that a replica has, with its stamp; of one that has none the `null` version.
+/// Picks an object version on a replica and returns its ID and timestamp. Falls back to the `null`
+/// version if the replica has no versions.
 fn version(world: &World, key: u8, reader: &Index, which: &Index) -> (SubKey, Option<Version>) {
     let reader = &world.replicas[reader.index(world.replicas.len())];
     let record = record(RecordType::Object, key);

@@ -1,5 +1,5 @@
-//! Whatever clients do and in whatever order commits arrive, replicas end with the same bytes, and with what a
-//! definition says that looks only at the set of all changes and at who had seen what.
+//! Tests that replicas converge to identical bytes for any operations and delivery order, and that
+//! the result matches a specification based only on the set of changes and their causal order.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -104,7 +104,7 @@ fn summaries_are_those_of_the_rows(world: &World) {
     assert_eq!(stored, recomputed);
 }
 
-/// Versions that have a place in the row, lowest rank first.
+/// Returns the register versions that the specification retains, lowest rank first.
 fn specified_versions(world: &World, events: &[Event<'_>]) -> Vec<(Version, Dot)> {
     let highest = events.iter().map(|e| (e.version, e.dot)).max();
     let stays = |event: &&Event<'_>| {
@@ -134,13 +134,13 @@ fn replaces(world: &World, later: &Event<'_>, earlier: &Event<'_>) -> bool {
     names && world.sees(later, earlier)
 }
 
-/// Adds or values that nothing later on the same part has seen, in the order of time.
+/// Returns the adds or puts that no later change to the same part has observed, in timestamp order.
 fn specified_parts(world: &World, events: &[Event<'_>]) -> Vec<(Version, Dot)> {
     let stays = |event: &&Event<'_>| {
         !event.delta.is_removal() && !events.iter().any(|later| world.sees(later, event))
     };
-    // Of a `null` version only the last write stays. An expiration counts as written right after
-    // the version that it expired.
+    // The `null` version keeps only its last write. An expiration ranks immediately after the
+    // version that it expired.
     let null_rank = |event: &Event<'_>| match event.delta {
         Delta::ObjectPut {
             value: ObjectValue::Tombstone {
@@ -161,7 +161,7 @@ fn specified_parts(world: &World, events: &[Event<'_>]) -> Vec<(Version, Dot)> {
     versions
 }
 
-/// The sum of what was added and what no reset had seen.
+/// Returns the sum of the additions that no reset has observed.
 fn specified_value(world: &World, record: &RecordId, events: &[Event<'_>]) -> i128 {
     let resets = || {
         events
@@ -232,7 +232,8 @@ fn rows_are_what_the_definition_says(world: &World) {
     assert_eq!(stored, expected);
 }
 
-/// What a write to a register, field or object leaves to be shown, nothing of a delete; none of all else.
+/// Returns the value written to a register, field or object. Returns `Some(None)` for a register
+/// delete or a delete marker, and `None` for any other delta.
 fn written(delta: &Delta) -> Option<Option<&[u8]>> {
     match delta {
         Delta::Register { content, .. } => Some(content.as_ref().map(|content| &content.payload[..])),
@@ -270,7 +271,7 @@ fn no_acknowledged_write_is_silently_gone(world: &World) {
         });
         let mut ledgers = world.replicas.iter().flat_map(|replica| &replica.ledger);
         let recorded = ledgers.any(|entry| entry.row == id && entry.loser.loser == write.version);
-        // Nobody misses one of several that are the same.
+        // A write is not lost if another write has the same value.
         let mut others = events.iter().filter(|other| other.dot != event.dot);
         let repeated = others.any(|other| written(other.delta) == written(event.delta));
         assert!(

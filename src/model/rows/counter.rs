@@ -1,6 +1,9 @@
-//! Counters: per replica the totals of increments and decrements, and the floors below which a reset no longer counts
-//! them. All four are grow-only counters (`crdts::VClock`, as inside `crdts::PNCounter`, which does not list its
-//! entries), so every merge is a per-replica maximum: applying a change twice changes nothing.
+//! Resettable PN-counter. Stores each replica's increment and decrement totals, and the floors up
+//! to which those totals have been reset.
+//!
+//! All four are grow-only counters, so a merge takes the per-replica maximum and is idempotent.
+//! They use `crdts::VClock` directly because `crdts::PNCounter`, which wraps it, does not expose
+//! its entries.
 
 use crdts::{CmRDT, CvRDT, VClock};
 use serde::{Deserialize, Serialize};
@@ -15,7 +18,7 @@ use crate::model::rows::{Delta, JoinedVectors, Loser, Operation, Row, RowRules};
 use crate::model::vector::Dot;
 use crate::model::workspace::Summary;
 
-/// The row of a counter.
+/// Stored state of a counter.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct CounterRow {
     increments: VClock<ReplicaId>,
@@ -24,12 +27,12 @@ pub struct CounterRow {
     decrement_floors: VClock<ReplicaId>,
 }
 
-/// Keeps the hashes of entity tags apart from every other use of BLAKE3.
+/// BLAKE3 domain separation context for entity tags.
 const TAG_CONTEXT: &str = "atoll 2026 counter entity tag v1";
-/// Hexadecimal digits of an entity tag, 128 bits: no two rows of a counter ever share one by chance.
+/// Length of an entity tag in hexadecimal digits. 128 bits rule out accidental collisions.
 const TAG_DIGITS: usize = 32;
 
-/// An addition would take a replica's totals over what 64 bits hold.
+/// An addition would overflow a replica's 64-bit increment or decrement total.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error, Serialize, Deserialize)]
 #[error(
     "the counter's cumulative additions in this region would reach 2^64; use a counter with a \
@@ -38,7 +41,7 @@ const TAG_DIGITS: usize = 32;
 pub struct CounterOverflow;
 
 impl CounterRow {
-    /// The value: all that was added and not reset.
+    /// Returns the sum of all additions that have not been reset.
     #[must_use]
     pub fn value(&self) -> i128 {
         let above = |totals: &VClock<ReplicaId>, floors: &VClock<ReplicaId>| -> i128 {
@@ -50,7 +53,8 @@ impl CounterRow {
         above(&self.increments, &self.increment_floors) - above(&self.decrements, &self.decrement_floors)
     }
 
-    /// Whether the counter is not there: all that was added is reset, or nothing ever was. Another reset changes nothing.
+    /// Returns whether every addition, if any, has been reset. Such a counter is treated as absent,
+    /// and another reset is a no-op.
     #[must_use]
     pub fn is_reset(&self) -> bool {
         let is_under = |totals: &VClock<ReplicaId>, floors: &VClock<ReplicaId>| {
@@ -60,8 +64,8 @@ impl CounterRow {
             && is_under(&self.decrements, &self.decrement_floors)
     }
 
-    /// The entity tag, without quotes: a hash of all totals and floors. Totals only grow, so a value that comes back has
-    /// another tag than before. None if it is not there.
+    /// Returns the unquoted entity tag, a hash of all totals and floors, or `None` if the counter
+    /// is absent. Totals only grow, so returning to an earlier value yields a new tag.
     #[must_use]
     pub fn entity_tag(&self) -> Option<String> {
         if self.is_reset() {
@@ -86,10 +90,10 @@ impl CounterRow {
         Some(hasher.finalize().to_hex()[..TAG_DIGITS].to_owned())
     }
 
-    /// What the totals of `replica` become when it adds `amount`: (increments, decrements).
+    /// Returns the `(increments, decrements)` totals of `replica` after it adds `amount`.
     ///
     /// # Errors
-    /// [`CounterOverflow`].
+    /// Returns [`CounterOverflow`] if a total would exceed `u64::MAX`.
     pub fn totals_after(&self, replica: ReplicaId, amount: i64) -> Result<(u64, u64), CounterOverflow> {
         let (increments, decrements) = (self.increments.get(&replica), self.decrements.get(&replica));
         let step = amount.unsigned_abs();
@@ -100,7 +104,7 @@ impl CounterRow {
         }
     }
 
-    /// The floors that make the value seen here 0.
+    /// Returns the floors that reset the locally observed value to 0.
     #[must_use]
     pub fn floors_for_reset(&self) -> Vec<(ReplicaId, u64, u64)> {
         let mut replicas: Vec<ReplicaId> = self
@@ -117,7 +121,7 @@ impl CounterRow {
             .collect()
     }
 
-    /// Takes the maximum of the totals known and given for `replica`.
+    /// Raises the totals of `replica` to at least the given values.
     pub fn merge_totals(&mut self, replica: ReplicaId, increments: u64, decrements: u64) {
         if mutation::is_on(Mutation::AddTotals) {
             let sum = self.increments.get(&replica) + increments;
@@ -127,7 +131,7 @@ impl CounterRow {
         raise(&mut self.decrements, replica, decrements);
     }
 
-    /// Takes the maximum of the floors known and given.
+    /// Raises the floors to at least the given values.
     pub fn merge_floors(&mut self, floors: &[(ReplicaId, u64, u64)]) {
         for (replica, increments, decrements) in floors {
             if mutation::is_on(Mutation::ResetUnseen) {
@@ -163,7 +167,7 @@ impl RowRules for CounterRow {
         Some(Vec::new())
     }
 
-    /// Never: the floors of what was reset must stay.
+    /// Always returns `false`, because the floors must outlive a reset.
     fn is_gone(&self) -> bool {
         false
     }
@@ -180,7 +184,7 @@ impl RowRules for CounterRow {
         (!self.is_reset()).then_some(Summary::Parts { count: 0 })
     }
 
-    /// However large it is: adding to it takes no room.
+    /// Returns a fixed size, so adding to an existing counter consumes no quota.
     fn size_bytes(&self) -> Option<u64> {
         (!self.is_reset()).then_some(8)
     }
@@ -207,7 +211,8 @@ impl RowRules for CounterRow {
     }
 }
 
-/// `VClock` ignores what is not higher, so a zero leaves no entry and rows stay canonical.
+/// Raises a replica's total. `VClock` ignores values that are not higher, so zero creates no entry
+/// and rows stay canonical.
 fn raise(totals: &mut VClock<ReplicaId>, replica: ReplicaId, total: u64) {
     totals.apply(crdts::Dot::new(replica, total));
 }

@@ -1,4 +1,5 @@
-//! What regions tell each other of one row, for each type of record. The order of the variants is persisted: append only.
+//! CRDT deltas that are replicated between regions. The variant order is part of the storage
+//! format, so only append.
 
 use std::sync::Arc;
 
@@ -10,87 +11,65 @@ use crate::model::ids::{ReplicaId, SubKey};
 use crate::model::object::{ObjectValue, ObjectVersion};
 use crate::model::rows::RecordType;
 
-/// What happens to one row of a record.
+/// A change to one row of a record.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Delta {
-    /// A register gets a version: content, or none for a delete.
+    /// Writes or deletes a register.
     Register {
-        /// The policy of the namespace where and when it was written.
+        /// The namespace's conflict policy in the origin region at the time of the write.
         policy: ConflictPolicy,
-        /// What it takes the place of.
+        /// The versions that this write supersedes.
         replaces: Replaces,
-        /// None deletes.
+        /// New content, or `None` for a delete.
         content: Option<Content>,
     },
-    /// The origin's totals of a counter after an addition. Totals, not steps: applying twice changes nothing.
+    /// The origin's counter totals after an addition. Sending totals makes the delta idempotent.
     CounterTotals {
-        /// All increments of the origin so far.
+        /// Sum of all increments by the origin.
         increments: u64,
-        /// All decrements of the origin so far.
+        /// Sum of all decrements by the origin.
         decrements: u64,
     },
-    /// A counter forgets what the origin had seen of it: for each replica the totals that no longer count.
+    /// Resets a counter by discounting the per-replica totals that the origin had observed.
     CounterFloors {
-        /// Replica, increments, decrements; by replica.
+        /// `(replica, increments, decrements)` tuples, sorted by replica.
         floors: Vec<(ReplicaId, u64, u64)>,
     },
-    /// A set gets a member.
-    MemberAdd {
-        /// The member.
-        member: SubKey,
-    },
-    /// A set loses those adds of a member that the origin had seen.
-    MemberRemove {
-        /// The member.
-        member: SubKey,
-    },
-    /// A map field gets a value.
+    /// Adds a member to a set.
+    MemberAdd { member: SubKey },
+    /// Removes the adds of a set member that the origin had observed.
+    MemberRemove { member: SubKey },
+    /// Sets a map field.
     FieldPut {
-        /// The field.
         field: SubKey,
         /// JSON text.
         value: Bytes,
     },
-    /// A map field loses those values that the origin had seen.
-    FieldRemove {
-        /// The field.
-        field: SubKey,
-    },
-    /// A flag is written, in place of what the origin had seen.
-    FlagPut {
-        /// What it is.
-        enabled: bool,
-    },
-    /// A flag loses what the origin had seen.
+    /// Removes the values of a map field that the origin had observed.
+    FieldRemove { field: SubKey },
+    /// Sets a flag, superseding the writes that the origin had observed.
+    FlagPut { enabled: bool },
+    /// Removes the flag writes that the origin had observed.
     FlagRemove,
-    /// A row of an object gets a value.
+    /// Writes a row of an object.
     ObjectPut {
-        /// The version, or its tags.
+        /// Subkey of the version, or of its tags or ACL.
         part: SubKey,
-        /// What it is.
         value: ObjectValue,
     },
-    /// A row of an object loses those values that the origin had seen.
+    /// Removes the values of an object row that the origin had observed.
     ObjectRemove {
-        /// The version, or its tags.
+        /// Subkey of the version, or of its tags or ACL.
         part: SubKey,
     },
-    /// A part of an upload gets a value.
-    UploadPut {
-        /// The part.
-        part: SubKey,
-        /// What it is.
-        value: Arc<ObjectVersion>,
-    },
-    /// A part of an upload loses those values that the origin had seen.
-    UploadRemove {
-        /// The part.
-        part: SubKey,
-    },
+    /// Writes a part of a multipart upload.
+    UploadPut { part: SubKey, value: Arc<ObjectVersion> },
+    /// Removes the values of an upload part that the origin had observed.
+    UploadRemove { part: SubKey },
 }
 
 impl Delta {
-    /// The type of record it is for.
+    /// Returns the record type that the delta applies to.
     #[must_use]
     pub fn record_type(&self) -> RecordType {
         match self {
@@ -104,7 +83,7 @@ impl Delta {
         }
     }
 
-    /// The member, field, version or part that it is for; none where a record is one row.
+    /// Returns the target member, field, version or part, or `None` for single-row records.
     #[must_use]
     pub fn part(&self) -> Option<&SubKey> {
         match self {
@@ -120,7 +99,8 @@ impl Delta {
         }
     }
 
-    /// Whether it only takes away what its origin had seen, and leaves nothing itself.
+    /// Returns whether the delta only removes state that its origin had observed, without adding a
+    /// value.
     #[must_use]
     pub fn is_removal(&self) -> bool {
         matches!(
@@ -134,7 +114,7 @@ impl Delta {
         )
     }
 
-    /// About how many bytes it takes in a commit, the record's name apart.
+    /// Returns the approximate size of the delta in a commit, excluding the record ID.
     #[must_use]
     pub fn size_bytes(&self) -> usize {
         let part = self.part().map_or(0, |part| part.as_str().len());

@@ -1,8 +1,11 @@
-//! One field of a map: the values that no later write or remove has seen, each under its own dot, so that a remove
-//! which saw only one of them leaves the others. Shown is the highest stamp; an update wins over a concurrent remove.
-//! Equal values are no conflict: each keeps its dot, and none is hidden by its equal.
+//! Map field with observed-remove semantics. The row stores every value that no later write or
+//! remove has observed. Each value has its own dot, so a remove affects only the values it
+//! observed, and an update wins over a concurrent remove.
 //!
-//! Rows of other types follow the same rules with values of their own: see [`FieldValue`].
+//! Readers get the value with the highest timestamp. Equal values do not conflict: each keeps its
+//! dot, and neither is reported as losing.
+//!
+//! Other record types reuse these rules with different value types through [`FieldValue`].
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
@@ -15,18 +18,20 @@ use crate::model::record::Version;
 use crate::model::rows::{Delta, JoinedVectors, Loser, LossReason, LostValue, Row, RowRules};
 use crate::model::vector::Dot;
 
-/// A value in rows that follow the rules of fields. Each type of record has one of its own.
+/// Value type of a row with map field semantics. Each record type uses a distinct value type.
 pub trait FieldValue: Clone + PartialEq {
-    /// What a change puts; the inner none removes. None of a change for another type of record.
+    /// Extracts the value that `delta` writes. Returns `Some(None)` for a remove, and `None` if the
+    /// delta is for another record type.
     fn put_by(delta: &Delta) -> Option<Option<&Self>>;
 
-    /// None of a row of another type.
+    /// Unwraps `row`, or returns `None` if it is of another type.
     fn row_of(row: Row) -> Option<FieldRow<Self>>;
 
-    /// What the ledger gets where it loses.
+    /// Converts the value to its representation in the conflict log.
     fn lost(&self) -> LostValue;
 
-    /// How many bytes clients have put into it; none where not even its name counts. See [`Row::size_bytes`].
+    /// Returns the size of the client data, or `None` if neither the value nor its key counts
+    /// toward [`Row::size_bytes`].
     fn counted_bytes(&self) -> Option<u64>;
 
     /// Returns the bytes that the value stores besides [`Self::counted_bytes`].
@@ -34,7 +39,7 @@ pub trait FieldValue: Clone + PartialEq {
         limits::ROW_OVERHEAD_BYTES
     }
 
-    /// See [`Row::entity_tag`].
+    /// Implements [`Row::entity_tag`] for rows with this value type.
     fn entity_tag(row: &FieldRow<Self>) -> Option<String> {
         row.entity_tag()
     }
@@ -68,16 +73,15 @@ impl FieldValue for Bytes {
 /// One value of a field.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FieldVersion<V = Bytes> {
-    /// The change that wrote it.
+    /// Identifies the change that wrote the value.
     pub dot: Dot,
-    /// Its stamp.
     pub hlc: Hlc,
-    /// JSON text, of a map.
+    /// The value, which is JSON text for a map field.
     pub value: V,
 }
 
 impl<V> FieldVersion<V> {
-    /// The version as clients see it.
+    /// Returns the client-visible version.
     #[must_use]
     pub fn version(&self) -> Version {
         Version {
@@ -91,10 +95,10 @@ impl<V> FieldVersion<V> {
     }
 }
 
-/// The row of a field; it exists while the field is in the map.
+/// Stored state of a field. The row exists only while the field is in the map.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FieldRow<V = Bytes> {
-    /// Lowest rank first.
+    /// Concurrent values in ascending rank order.
     versions: Vec<FieldVersion<V>>,
 }
 
@@ -106,8 +110,9 @@ impl<V> Default for FieldRow<V> {
 }
 
 impl<V: FieldValue> FieldRow<V> {
-    /// Puts a value in place of those it has seen. Where others remain, the one that is now hidden is returned: it
-    /// stays in the row until somebody who has seen it writes, but nobody is shown it.
+    /// Writes a value, replacing the values that the write has observed. If concurrent values
+    /// remain, returns the newly hidden value unless it equals the winner. A hidden value stays in
+    /// the row until a later write observes it.
     pub fn put(&mut self, value: &V, stamped: &Stamped<'_>) -> Option<Loser> {
         self.remove(stamped);
         let shown_before = self.versions.last().map(|version| version.dot);
@@ -123,7 +128,7 @@ impl<V: FieldValue> FieldRow<V> {
         let winner = self.versions.last()?;
         let hidden_dot = match shown_before {
             None => return None,
-            // The incoming value is on top: what was shown before is hidden now.
+            // The incoming value ranks highest and hides the previously visible value.
             Some(before) if position == self.versions.len() - 1 => before,
             Some(_) => stamped.dot,
         };
@@ -136,7 +141,7 @@ impl<V: FieldValue> FieldRow<V> {
         })
     }
 
-    /// Removes the values that the remover had seen.
+    /// Removes the values that the change has observed.
     pub fn remove(&mut self, stamped: &Stamped<'_>) {
         if !mutation::is_on(Mutation::KeepRemovedField) {
             self.versions.retain(|version| !stamped.has_seen(&version.dot));
@@ -156,14 +161,15 @@ impl<V: FieldValue> FieldRow<V> {
             .collect()
     }
 
-    /// What a reader is shown.
+    /// Returns the highest-ranked value, which is visible to readers.
     #[must_use]
     pub fn shown(&self) -> Option<&FieldVersion<V>> {
         self.versions.last()
     }
 
-    /// The entity tag, without quotes: the highest version of each value, highest first, so that it also changes with what
-    /// is hidden; none if the field is not in the map.
+    /// Returns the unquoted entity tag, or `None` if the field is absent. The tag lists the highest
+    /// version of each distinct value in descending order, so it also changes when hidden values
+    /// change.
     #[must_use]
     pub fn entity_tag(&self) -> Option<String> {
         let versions = self.versions.iter().enumerate().rev();
@@ -177,7 +183,7 @@ impl<V: FieldValue> FieldRow<V> {
         (!versions.is_empty()).then(|| versions.join("+"))
     }
 
-    /// All values, lowest rank first.
+    /// Returns all values in ascending rank order.
     #[must_use]
     pub fn versions(&self) -> &[FieldVersion<V>] {
         &self.versions
@@ -195,7 +201,8 @@ impl<V: FieldValue> RowRules for FieldRow<V> {
         }
     }
 
-    /// Of the values that either side has shown, those that another one hides now have lost.
+    /// Joins the rows and returns the values that were visible on either side and are now hidden by
+    /// a different value.
     fn join(&mut self, source: Row, vectors: &JoinedVectors<'_>) -> Option<Vec<Loser>> {
         let source = V::row_of(source)?;
         let shown_before = [self.shown(), source.shown()].map(|version| version.map(|version| version.dot));
@@ -232,7 +239,7 @@ impl<V: FieldValue> RowRules for FieldRow<V> {
     fn size_bytes(&self) -> Option<u64> {
         let versions = self.versions.iter();
         let sizes = versions.filter_map(|version| version.value.counted_bytes());
-        // An object of another region may claim any size.
+        // Saturate, because an object from another region can claim any size.
         sizes.reduce(u64::saturating_add)
     }
 
@@ -257,7 +264,8 @@ mod tests {
     use crate::model::samples_test::dot;
     use crate::model::vector::VersionVector;
 
-    /// Puts a value that has seen the given dots of others, and answers what it hid.
+    /// Writes a value that has observed the dots in `seen`, and returns the value that became
+    /// hidden.
     fn put(row: &mut FieldRow, region: &str, hlc: u64, seen: &[Dot]) -> Option<(Version, Bytes)> {
         let deps: VersionVector = seen.iter().copied().collect();
         let stamped = Stamped {

@@ -1,7 +1,9 @@
-//! Flags: one bit, in which an enable wins over a concurrent disable (the enable-wins flag of Shapiro et al., 2011).
+//! Enable-wins flag (Shapiro et al., 2011): a boolean for which an enable wins over a concurrent
+//! disable.
 //!
-//! It is as a set in which "on" and "off" may be members: a write takes away what its region has seen of both, and adds one of them. The flag is
-//! on while "on" is there, whatever stands beside it.
+//! The flag is modeled as a set with the possible members "on" and "off". A write removes the
+//! observed adds of both members and then adds one member. The flag is enabled whenever "on" is
+//! present.
 
 use serde::{Deserialize, Serialize};
 
@@ -13,7 +15,7 @@ use crate::model::rows::{Delta, JoinedVectors, Loser, MemberRow, Operation, Row,
 use crate::model::vector::Dot;
 use crate::model::workspace::Summary;
 
-/// The row of a flag; it exists from the first write until a delete.
+/// Stored state of a flag. The row exists from the first write until a delete.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct FlagRow {
     enables: MemberRow,
@@ -21,13 +23,13 @@ pub struct FlagRow {
 }
 
 impl FlagRow {
-    /// Whether it is on.
     #[must_use]
     pub fn is_enabled(&self) -> bool {
         !self.enables.dots().is_empty()
     }
 
-    /// The entity tag, without quotes: the writes that nobody has replaced, in their order; none if it is not there.
+    /// Returns the unquoted entity tag, which lists the sorted dots of all current writes, or
+    /// `None` if the flag is absent.
     #[must_use]
     pub fn entity_tag(&self) -> Option<String> {
         let writes: Vec<_> = self.names().iter().map(ToString::to_string).collect();
@@ -80,7 +82,8 @@ impl RowRules for FlagRow {
 
     fn prepare(&self, write: &WriteRequest, _: ReplicaId) -> Result<Option<Delta>, WriteRefusal> {
         Ok(match write.operation {
-            // Also where it is so already: it must win over a disable elsewhere.
+            // Emit a delta even if the value is unchanged, because an enable must win over a
+            // concurrent disable.
             Operation::PutFlag { enabled } => Some(Delta::FlagPut { enabled }),
             Operation::DeleteFlag if !self.is_gone() => Some(Delta::FlagRemove),
             _ => None,
@@ -103,16 +106,16 @@ mod tests {
         world.write(replica, &[request]);
     }
 
-    /// Brings to a replica what another one has.
+    /// Delivers all commits applied at `source` to `target`.
     fn sync(world: &mut World, source: usize, target: usize) {
         for commit in world.replicas[source].applied.clone() {
             world.deliver(target, commit);
         }
     }
 
-    /// What all replicas show in the end; nothing where there is no flag.
+    /// Returns the value that all replicas converge to, or `None` if the flag is absent.
     fn settled(mut world: World) -> Option<bool> {
-        // Rows that are joined are those that the commits would have given.
+        // Joining the rows must give the same result as applying the commits.
         let mut joined = world.replicas[0].copy();
         for source in &world.replicas[1..] {
             joined.join(source);

@@ -1,5 +1,8 @@
-//! A cluster in miniature for tests of convergence: replicas with their own clock, rows, inbox and ledger, commits that
-//! reach them in any order and more than once, and beside them the truth about who had seen what, kept without vectors.
+//! An in-memory cluster for convergence tests.
+//!
+//! Each replica has its own clock, rows, inbox and conflict log. Commits can be delivered in any
+//! order and more than once. The harness tracks the true causal history independently of version
+//! vectors.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
@@ -22,7 +25,7 @@ use crate::wire::values;
 
 const PARTITION: PartitionId = PartitionId(0);
 
-/// Rows and summaries as they would stand on disk.
+/// Rows and summaries in their on-disk encoding.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) struct Tables {
     pub(super) rows: BTreeMap<RowId, Vec<u8>>,
@@ -63,7 +66,7 @@ pub(super) struct Replica {
     pub(super) ledger: Vec<RecordedLoser>,
     pub(super) state: PartitionState,
     pub(super) digest: Digest,
-    /// Positions in [`World::commits`].
+    /// Applied commits, as indexes into [`World::commits`].
     pub(super) applied: BTreeSet<usize>,
     inbox: Inbox,
     clock: HybridClock,
@@ -87,12 +90,11 @@ impl Replica {
         }
     }
 
-    /// A row of a record, decoded.
     pub(super) fn row(&self, id: &RowId) -> Option<Row> {
         self.tables.row(id).unwrap()
     }
 
-    /// The digest of a full scan.
+    /// Recomputes the digest from a full scan.
     pub(super) fn scanned_digest(&self) -> Digest {
         let mut digest = Digest::default();
         for (id, bytes) in &self.tables.rows {
@@ -148,7 +150,7 @@ impl Replica {
             .expect("the inbox yields commits in causal order");
     }
 
-    /// Another replica with the same rows.
+    /// Returns a new replica with the same rows and partition state.
     pub(super) fn copy(&self) -> Self {
         Self {
             tables: self.tables.clone(),
@@ -159,7 +161,7 @@ impl Replica {
         }
     }
 
-    /// Joins all rows of another replica, as of now.
+    /// Merges the current rows of `source` into this replica.
     pub(super) fn join(&mut self, source: &Self) {
         let vectors = JoinedVectors {
             target: &self.state.vector,
@@ -217,7 +219,7 @@ type Effects = (
     Vec<RecordedLoser>,
 );
 
-/// What an overlay changes, what was only looked at left out.
+/// Returns the changes in an overlay, omitting entries that were only read.
 fn effects(overlay: &Overlay) -> Effects {
     let rows = overlay.rows.iter().filter(|(_, e)| e.before != e.after);
     let summaries = overlay.summaries.iter().filter(|(_, e)| e.before != e.after);
@@ -235,24 +237,24 @@ fn put<K: Ord, V>(map: &mut BTreeMap<K, V>, key: K, value: Option<V>) {
     };
 }
 
-/// A write that a client was told to have been made.
+/// A write that was acknowledged to the client.
 pub(super) struct Acknowledged {
     pub(super) request: WriteRequest,
     pub(super) version: Version,
     pub(super) commit: usize,
 }
 
-/// All replicas, all commits, and who had seen what.
+/// All replicas and commits, with their causal history.
 pub(super) struct World {
     pub(super) replicas: Vec<Replica>,
     pub(super) commits: Vec<Commit>,
-    /// For each commit those that its origin had applied.
+    /// For each commit, the commits that its origin had already applied.
     pub(super) seen: Vec<BTreeSet<usize>>,
     pub(super) acknowledged: Vec<Acknowledged>,
     pub(super) now_ms: u64,
 }
 
-/// What one commit does to one record.
+/// A single change within a commit.
 pub(super) struct Event<'a> {
     pub(super) commit: usize,
     pub(super) position: usize,
@@ -262,7 +264,8 @@ pub(super) struct Event<'a> {
 }
 
 impl World {
-    /// Regions named so that their order is not that of their positions, with clocks that differ or tie.
+    /// Creates the replicas. Their names do not sort in index order, and their clock offsets
+    /// include both ties and differences.
     pub(super) fn new(replicas: usize) -> Self {
         let places = [("m", 0), ("b", 0), ("z", 350), ("a", 350)]
             .into_iter()
@@ -277,7 +280,8 @@ impl World {
         }
     }
 
-    /// Requests to one replica, made at once; answers the position of the commit if there is one.
+    /// Executes `requests` together on one replica. Returns the index of the resulting commit, if
+    /// any.
     pub(super) fn write(&mut self, replica: usize, requests: &[WriteRequest]) -> Option<usize> {
         let now_ms = self.now_ms;
         let origin = &mut self.replicas[replica];
@@ -298,12 +302,13 @@ impl World {
         Some(position)
     }
 
-    /// Brings a commit to a replica, which applies what it can; answers what it applied, in order.
+    /// Delivers a commit to a replica and returns the commits that were applied as a result, in
+    /// order.
     pub(super) fn deliver(&mut self, target: usize, commit: usize) -> Vec<usize> {
         deliver(&mut self.replicas[target], &self.commits, commit, self.now_ms)
     }
 
-    /// Brings everything to everybody.
+    /// Delivers every commit to every replica.
     pub(super) fn settle(&mut self) {
         for target in 0..self.replicas.len() {
             for commit in 0..self.commits.len() {
@@ -316,7 +321,7 @@ impl World {
         }
     }
 
-    /// A replica that gets all commits in the given order, each twice.
+    /// Returns a new replica that has received each commit twice, in the given order.
     pub(super) fn observer(&self, order: &[usize]) -> Replica {
         let mut observer = Replica::new(replica_id("observer"), 0);
         for commit in order.iter().flat_map(|commit| [*commit, *commit]) {
@@ -326,7 +331,7 @@ impl World {
         observer
     }
 
-    /// What was done to each row, in the order of the commits.
+    /// Returns the changes to each row, in commit order.
     pub(super) fn events(&self) -> BTreeMap<RowId, Vec<Event<'_>>> {
         let mut events: BTreeMap<RowId, Vec<Event<'_>>> = BTreeMap::new();
         for (number, commit) in self.commits.iter().enumerate() {
@@ -348,7 +353,7 @@ impl World {
         events
     }
 
-    /// Whether `later` was made by somebody who had applied `earlier`.
+    /// Returns whether `earlier` happened before `later`.
     pub(super) fn sees(&self, later: &Event<'_>, earlier: &Event<'_>) -> bool {
         match later.commit == earlier.commit {
             true => earlier.position < later.position,
@@ -356,7 +361,7 @@ impl World {
         }
     }
 
-    /// The change that an acknowledged write has made last.
+    /// Returns the last change made by an acknowledged write, and its position in the commit.
     pub(super) fn change_of(&self, write: &Acknowledged) -> (usize, &Change) {
         let commit = &self.commits[write.commit];
         let position = usize::try_from(write.version.hlc.0 - commit.hlc.0).unwrap();

@@ -1,26 +1,27 @@
-//! Joins a row of one region with the same row of another, where there are no commits that would do it: they are no longer in
-//! any log.
+//! State-based merge of one row from two regions, used when the missing commits have been truncated
+//! from every log.
 //!
-//! A version that only one side has was either never seen by the other, or removed there. The other side's vector tells: what it
-//! covers it has seen. Counters only grow, so each total is the greater one. Then versions are resolved as after a commit, so the
-//! result has the bytes that the missing commits would have given.
+//! A version present on only one side was either never observed or already removed by the other
+//! side. It was removed if the other side's version vector covers it. Counter totals only grow, so
+//! the join takes their maximum. Conflicts are then resolved as after a commit, so the result is
+//! byte-identical to applying the missing commits.
 
 use crate::model::mutation::{self, Mutation};
 use crate::model::record::RowId;
 use crate::model::rows::{Loser, Row, TypeMismatch, object};
 use crate::model::vector::{Dot, VersionVector};
 
-/// Which changes are in the rows of either side.
+/// Version vectors of the two sides of a join.
 #[derive(Debug, Clone, Copy)]
 pub struct JoinedVectors<'a> {
-    /// Of the side that the rows are joined into.
+    /// Changes reflected in the rows being updated.
     pub target: &'a VersionVector,
-    /// Of the side that they come from.
+    /// Changes reflected in the incoming rows.
     pub source: &'a VersionVector,
 }
 
 impl JoinedVectors<'_> {
-    /// The versions that stay, in no order.
+    /// Returns the versions that survive the join, in unspecified order.
     pub(super) fn join<V>(&self, target: Vec<V>, source: Vec<V>, dot_of: impl Fn(&V) -> Dot) -> Vec<V> {
         let dots = |versions: &[V]| versions.iter().map(&dot_of).collect::<Vec<Dot>>();
         let (of_target, of_source) = (dots(&target), dots(&source));
@@ -34,10 +35,11 @@ impl JoinedVectors<'_> {
     }
 }
 
-/// The row that has what both sides have; none where nothing is left. And the versions that the target has lost to others.
+/// Joins `source` into `target`. Returns the joined row, or `None` if it is empty, and the versions
+/// that lost conflict resolution.
 ///
 /// # Errors
-/// [`TypeMismatch`] when a row is not of the record's type.
+/// Returns [`TypeMismatch`] if a row does not match the record's type.
 pub fn join(
     id: &RowId,
     target: Option<Row>,

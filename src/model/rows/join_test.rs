@@ -1,11 +1,12 @@
-//! Joining the rows of another replica gives the bytes that its commits would have given, whatever either side had seen.
+//! Tests that joining another replica's rows produces the same bytes as applying its commits, for
+//! any pair of histories.
 
 use proptest::prelude::*;
 
 use crate::model::rows::actions_test::{Witness, policies, run, steps};
 use crate::model::rows::harness_test::{Replica, World};
 
-/// After each step two replicas are looked at, in turn.
+/// Checks one pair of replicas after each step, rotating through all pairs.
 struct Joins {
     turn: usize,
 }
@@ -36,7 +37,7 @@ fn check(world: &World, target: &Replica, source: &Replica) {
     assert_eq!(joined.digest, observer.digest);
     assert_eq!(joined.state.vector, observer.state.vector);
     assert_eq!(joined.state.stamps, observer.state.stamps);
-    // After a crash it is done once more: rows are joined already, and the vector is that of before.
+    // After a crash the join is repeated, with the rows already merged but the old version vector.
     joined.state = target.state.clone();
     joined.join(source);
     assert_eq!(joined.tables, observer.tables);

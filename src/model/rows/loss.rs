@@ -1,4 +1,4 @@
-//! What became of concurrent changes: versions that are not visible any more, and why.
+//! Outcomes of conflict resolution: losing versions and the reasons they lost.
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
@@ -8,25 +8,24 @@ use crate::model::object::ObjectValue;
 use crate::model::record::Version;
 use crate::model::rows::Row;
 
-/// A version that conflict resolution did not keep visible.
+/// A version that conflict resolution discarded or hid.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Loser {
-    /// What is visible instead.
+    /// The version that remains visible.
     pub winner: Version,
-    /// What is not.
+    /// The version that lost.
     pub loser: Version,
-    /// What lost; none if a delete lost.
+    /// The losing value, or `None` if a delete lost.
     pub value: Option<LostValue>,
-    /// Why.
     pub reason: LossReason,
 }
 
-/// What a version has held that lost.
+/// The value of a losing version.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum LostValue {
-    /// Of a register or a map's field.
+    /// Payload of a register or map field.
     Bytes(Bytes),
-    /// Of an object or upload. Its chunks stay for a while.
+    /// Value of an object or upload row. Its chunks are retained for a limited time.
     Object(ObjectValue),
 }
 
@@ -36,25 +35,25 @@ impl From<Bytes> for LostValue {
     }
 }
 
-/// Why a version lost. Persisted: append only.
+/// Reason that a version lost. The variant order is part of the storage format, so only append.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum LossReason {
-    /// A concurrent register write has the higher stamp (or region name).
+    /// A concurrent register write has a higher timestamp. The region name breaks ties.
     ConcurrentWrite,
-    /// A concurrent delete has the higher stamp.
+    /// A concurrent delete has a higher timestamp.
     ConcurrentDelete,
-    /// A delete lost against a concurrent write with the higher stamp.
+    /// A delete lost to a concurrent write with a higher timestamp.
     DeleteOverruled,
-    /// A concurrent value of the same map field has the higher stamp.
+    /// A concurrent value of the same map field has a higher timestamp.
     ConcurrentField,
-    /// A register write that had seen it has taken its place without naming it among what it replaces.
+    /// A causally later register write overwrote the version without listing it as replaced.
     Overruled,
-    /// The row had changed on its disk without anybody writing it, and was made right again.
+    /// The row was corrupt on disk, and a repair replaced the version.
     Repaired,
 }
 
 impl LossReason {
-    /// The name in answers.
+    /// Returns the name used in API responses.
     #[must_use]
     pub fn name(self) -> &'static str {
         match self {
@@ -68,17 +67,17 @@ impl LossReason {
     }
 }
 
-/// How concurrent changes of a row were resolved: what is counted.
+/// Outcome of a conflict, as counted in metrics.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Resolved {
-    /// One of them lost.
+    /// One of the concurrent changes lost.
     Lost(LossReason),
-    /// A register shows more than one version now, under this policy.
+    /// The register kept multiple visible versions under this policy.
     Kept(ConflictPolicy),
 }
 
 impl Resolved {
-    /// All ways.
+    /// All possible outcomes.
     pub const ALL: [Self; 8] = [
         Self::Lost(LossReason::ConcurrentWrite),
         Self::Lost(LossReason::ConcurrentDelete),
@@ -91,7 +90,7 @@ impl Resolved {
     ];
 }
 
-/// The values that a row shows no more when another one takes its place without having been written.
+/// Returns the versions that are lost when a repair replaces `before` with `after`.
 #[must_use]
 pub fn repaired(before: &Row, after: Option<&Row>) -> Vec<Loser> {
     let after = after.map(|row| row.rules().values()).unwrap_or_default();

@@ -1,6 +1,8 @@
-//! One member of a set: the dots of the adds that no remove has seen. An observed-remove set without tombstones
-//! (Bieniusa et al., 2012), decomposed into a row per member; the partition's vector is its causal context. Add wins
-//! over a concurrent remove.
+//! Set member, stored as the dots of the adds that no remove has observed.
+//!
+//! Sets are observed-remove sets without tombstones (Bieniusa et al., 2012), split into one row per
+//! member. The partition's version vector is the causal context. An add wins over a concurrent
+//! remove.
 
 use serde::{Deserialize, Serialize};
 
@@ -10,15 +12,16 @@ use crate::model::mutation::{self, Mutation};
 use crate::model::rows::{Delta, JoinedVectors, Loser, Row, RowRules};
 use crate::model::vector::Dot;
 
-/// The row of a member; it exists while the member is in the set.
+/// Stored state of a set member. The row exists only while the member is in the set.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct MemberRow {
-    /// Sorted.
+    /// Dots of the current adds, sorted.
     dots: Vec<Dot>,
 }
 
 impl MemberRow {
-    /// Adds: this add takes the place of those it has seen, so a member keeps at most one dot per concurrent adder.
+    /// Records an add, replacing the adds it has observed. A member therefore has at most one dot
+    /// per concurrent writer.
     pub fn add(&mut self, stamped: &Stamped<'_>) {
         self.remove(stamped);
         if mutation::is_on(Mutation::DropDot) {
@@ -28,20 +31,21 @@ impl MemberRow {
         self.dots.insert(position, stamped.dot);
     }
 
-    /// Removes the adds that the remover had seen.
+    /// Removes the adds that the change has observed.
     pub fn remove(&mut self, stamped: &Stamped<'_>) {
         let takes_all = mutation::is_on(Mutation::RemoveUnseen);
         self.dots.retain(|dot| !takes_all && !stamped.has_seen(dot));
     }
 
-    /// The entity tag, without quotes: the adds, in their order; none if it is not in the set.
+    /// Returns the unquoted entity tag, which lists the sorted dots, or `None` if the member is
+    /// absent.
     #[must_use]
     pub fn entity_tag(&self) -> Option<String> {
         let adds: Vec<_> = self.dots.iter().map(ToString::to_string).collect();
         (!adds.is_empty()).then(|| adds.join("+"))
     }
 
-    /// The adds that keep it in the set.
+    /// Returns the dots of the adds that keep the member in the set.
     #[must_use]
     pub fn dots(&self) -> &[Dot] {
         &self.dots
@@ -79,7 +83,7 @@ impl RowRules for MemberRow {
         self.dots.clone()
     }
 
-    /// It is its name.
+    /// Returns 0, because a member has no data besides its subkey.
     fn size_bytes(&self) -> Option<u64> {
         Some(0)
     }

@@ -1,8 +1,9 @@
-//! The types of records: what clients may ask of each ([`Operation`]), what regions tell each other ([`Delta`]), and what is stored
-//! ([`Row`]). A new type enters in these lists, and has its rules (`RowRules`) in a file beside this one.
+//! CRDT record types: client operations ([`Operation`]), replicated changes ([`Delta`]) and stored
+//! state ([`Row`]). To add a type, extend these enums and implement `RowRules` in a submodule.
 //!
-//! Rules are pure functions of the row and the change alone (design rule 8). Rows are canonical: the same changes give the same bytes, in
-//! whatever causal order they came. The order of all variants is persisted: append only.
+//! Merge rules are pure functions of the row and the change (design rule 8). Rows are canonical:
+//! the same changes produce the same bytes in any causal order. The variant order of every enum is
+//! part of the storage format, so only append.
 
 pub mod counter;
 mod delta;
@@ -49,9 +50,11 @@ pub use object::chunks_of;
 pub use operation::Operation;
 pub use register::{RegisterRow, RegisterVersion};
 
-/// The type of a record. It is part of the record's name, so two regions can never disagree on a key's type.
+/// The type of a record. The type is part of the record ID, so regions can never disagree on a
+/// key's type.
 ///
-/// The numbers are persisted in row keys: never renumbered. In listings 8 stands for objects that are hidden (`wire/keys/names.rs`).
+/// The discriminants are persisted in row keys and must not change. The listing index reserves 8
+/// for hidden objects (`wire/keys/names.rs`).
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[repr(u8)]
 pub enum RecordType {
@@ -59,39 +62,35 @@ pub enum RecordType {
     Register = 1,
     /// A number that writes add to.
     Counter = 2,
-    /// Members, each a row.
+    /// A set with one row per member.
     Set = 3,
-    /// Fields with JSON values, each a row.
+    /// A map of JSON values with one row per field.
     Map = 4,
-    /// One bit, in which an enable wins over a concurrent disable.
+    /// A boolean for which an enable wins over a concurrent disable.
     Flag = 5,
-    /// Versions of an object, each a row: see [`object`](crate::model::object).
+    /// An [`object`](crate::model::object) with one row per version.
     Object = 6,
-    /// Parts of uploads of an object, each a row.
+    /// The multipart uploads of an object, with one row per part.
     Upload = 7,
 }
 
-/// What a row holds.
+/// The stored CRDT state of a row.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Row {
-    /// Of a register.
     Register(RegisterRow),
-    /// Of a counter.
     Counter(CounterRow),
-    /// Of a set's member.
+    /// A set member.
     Member(MemberRow),
-    /// Of a map's field.
+    /// A map field.
     Field(FieldRow),
-    /// Of a flag.
     Flag(FlagRow),
-    /// Of a version of an object, or its tags.
+    /// An object version, or its tags or ACL.
     Object(FieldRow<ObjectValue>),
-    /// Of a part of an upload.
+    /// A part of a multipart upload.
     Upload(FieldRow<Arc<ObjectVersion>>),
 }
 
 impl RecordType {
-    /// All types.
     pub const ALL: [Self; 7] = [
         Self::Register,
         Self::Counter,
@@ -102,19 +101,19 @@ impl RecordType {
         Self::Upload,
     ];
 
-    /// The persisted number.
+    /// Returns the persisted discriminant.
     #[must_use]
     pub fn tag(self) -> u8 {
         self as u8
     }
 
-    /// The type of a persisted number.
+    /// Returns the type with the given persisted discriminant.
     #[must_use]
     pub fn from_tag(tag: u8) -> Option<Self> {
         Self::ALL.into_iter().find(|record_type| record_type.tag() == tag)
     }
 
-    /// The name in answers.
+    /// Returns the name used in API responses.
     #[must_use]
     pub fn name(self) -> &'static str {
         match self {
@@ -128,7 +127,7 @@ impl RecordType {
         }
     }
 
-    /// What its parts are called, where each of them is a row; none where a record is one row.
+    /// Returns the term for one row of a multi-row record, or `None` for single-row types.
     #[must_use]
     pub fn part_name(self) -> Option<&'static str> {
         match self {
@@ -140,42 +139,44 @@ impl RecordType {
         }
     }
 
-    /// Whether its rows may refer to chunks ([`chunks_of`]).
+    /// Returns whether rows of this type can reference chunks ([`chunks_of`]).
     #[must_use]
     pub fn has_chunks(self) -> bool {
         matches!(self, Self::Object | Self::Upload)
     }
 
-    /// Whether its records have a row for each of their parts, instead of one row.
+    /// Returns whether records of this type store each part in a separate row.
     #[must_use]
     pub fn has_parts(self) -> bool {
         self.part_name().is_some()
     }
 }
 
-/// What a type of record does in its own way.
+/// Type-specific CRDT behavior of a row.
 pub(crate) trait RowRules {
-    /// Takes a change in, and answers what it has put out of sight; none if the change is for another type.
+    /// Applies a change and returns the losing versions, or `None` if the delta is for another
+    /// type.
     fn merge(&mut self, delta: &Delta, stamped: &Stamped<'_>) -> Option<Vec<Loser>>;
 
-    /// Takes in the row of another region, as the changes that it comes from would have been; none if it is of another type.
+    /// Merges another region's row, with the same result as applying the changes that produced it.
+    /// Returns the losing versions, or `None` if the row is of another type.
     fn join(&mut self, source: Row, vectors: &JoinedVectors<'_>) -> Option<Vec<Loser>>;
 
-    /// Whether nothing is left, so that there is no row.
+    /// Returns whether the row has no state left and can be deleted.
     fn is_gone(&self) -> bool;
 
-    /// See [`Row::entity_tag`].
+    /// Implements [`Row::entity_tag`].
     fn tag(&self, now: WallTime) -> Option<String>;
 
-    /// See [`Row::dots`].
+    /// Implements [`Row::dots`].
     fn names(&self) -> Vec<Dot>;
 
-    /// See [`Row::summary`].
+    /// Implements [`Row::summary`].
     fn summary(&self) -> Option<Summary> {
         None
     }
 
-    /// How many bytes clients have put into it; none where it only remembers what was deleted.
+    /// Returns the size of the client data, or `None` if the row only records a deletion.
     fn size_bytes(&self) -> Option<u64>;
 
     /// Returns the bytes that the row stores besides its key and [`Self::size_bytes`].
@@ -183,25 +184,26 @@ pub(crate) trait RowRules {
         limits::ROW_OVERHEAD_BYTES
     }
 
-    /// The values that it has, with their versions, lowest first.
+    /// Returns the row's versions and values in ascending rank order.
     fn values(&self) -> Vec<(Version, Option<LostValue>)> {
         Vec::new()
     }
 
-    /// The change that a client's write makes in the region of `origin`; none if nothing would be another than it is. Only of records
-    /// that are one row.
+    /// Converts a client write at `origin` into a delta, or returns `None` for a no-op. Used only
+    /// for single-row records.
     fn prepare(&self, _write: &WriteRequest, _origin: ReplicaId) -> Result<Option<Delta>, WriteRefusal> {
         Ok(None)
     }
 
-    /// What the client is told that has made this version, or has changed nothing: the entity tag, and the effect.
+    /// Returns the entity tag and effect to report to the client, given the version it wrote, or
+    /// `None` if its write was a no-op.
     fn told(&self, _written: Option<Version>, now: WallTime) -> (Option<String>, WriteEffect) {
         (self.tag(now), WriteEffect::Written)
     }
 }
 
 impl Row {
-    /// What a row holds that was never written.
+    /// Returns the state of a row that has never been written.
     #[must_use]
     pub fn empty(record_type: RecordType) -> Self {
         match record_type {
@@ -215,7 +217,6 @@ impl Row {
         }
     }
 
-    /// The type of the record that it is a row of.
     #[must_use]
     pub fn record_type(&self) -> RecordType {
         match self {
@@ -253,28 +254,29 @@ impl Row {
         }
     }
 
-    /// The entity tag at `now`, without quotes: another one whenever something else is shown, and the same wherever the row
-    /// is the same. None of what is not there.
+    /// Returns the unquoted entity tag at `now`, or `None` if no value is visible. The tag changes
+    /// whenever the visible value changes, and equal rows have equal tags in every region.
     #[must_use]
     pub fn entity_tag(&self, now: WallTime) -> Option<String> {
         self.rules().tag(now)
     }
 
-    /// The names of the changes that it holds; none of a counter, which holds sums.
+    /// Returns the dots of the changes stored in the row. Empty for counters, which store only
+    /// totals.
     #[must_use]
     pub fn dots(&self) -> Vec<Dot> {
         self.rules().names()
     }
 
-    /// What the listing index says of a record that is one row; none where a reader finds nothing, and of sets and maps, which count
-    /// their rows.
+    /// Returns the listing index entry of a single-row record. Returns `None` if no value is
+    /// visible, and for sets and maps, whose entries count their rows.
     #[must_use]
     pub fn summary(&self) -> Option<Summary> {
         self.rules().summary()
     }
 
-    /// How many bytes it takes of what its namespace may have, with its names: also those that are stored elsewhere. Nothing where it only
-    /// remembers what was deleted.
+    /// Returns the logical size of the row for namespace accounting, including its key, subkey and
+    /// any data stored in chunks. Returns 0 for a tombstone.
     #[must_use]
     pub fn size_bytes(&self, id: &RowId) -> u64 {
         let size = self.rules().size_bytes();
@@ -308,15 +310,17 @@ fn name_bytes(id: &RowId) -> u64 {
     (id.record.key.as_str().len() + part) as u64
 }
 
-/// A change does not fit the row it is meant for. Only a peer that breaks the protocol, or corruption, causes it.
+/// A change has a different type than its target row. Indicates corruption or a protocol violation
+/// by a peer.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("cannot apply a change of type {} to a record of another type", .0.name())]
 pub struct TypeMismatch(pub RecordType);
 
-/// Merges one change into a row. None means that there is no row.
+/// Merges one change into a row and returns the new row and the losing versions. `None` represents
+/// an absent row.
 ///
 /// # Errors
-/// [`TypeMismatch`] when row and delta are of different types.
+/// Returns [`TypeMismatch`] if the row and the delta have different types.
 pub fn merge(
     row: Option<Row>,
     delta: &Delta,

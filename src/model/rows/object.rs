@@ -1,8 +1,8 @@
-//! Versions of objects, their tags, and the parts of uploads: rows that follow the rules of a map's fields. Which version of an object is the
-//! current one is decided over all of its rows (`model/workspace/objects.rs`).
+//! Rows for object versions, their tags and upload parts, all of which use map field semantics. The
+//! current version is determined across all rows of an object (`model/workspace/objects.rs`).
 //!
-//! The `null` version is the exception: it is a last-writer-wins register with tombstones
-//! (decision 0055).
+//! The `null` version is the exception: it is a last-writer-wins register with tombstones (decision
+//! 0055).
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -80,7 +80,7 @@ impl FieldValue for ObjectValue {
             .map_or_else(|| self.size_bytes() as u64, FieldValue::overhead_bytes)
     }
 
-    /// That of the version: a delete marker counts as absent.
+    /// Returns the entity tag of the visible version. A delete marker counts as absent.
     fn entity_tag(row: &FieldRow<Self>) -> Option<String> {
         let version = row.shown()?.value.version()?;
         (!version.is_delete_marker).then(|| version.etag.clone())
@@ -107,7 +107,8 @@ impl FieldValue for Arc<ObjectVersion> {
         LostValue::Object(ObjectValue::Version(Self::clone(self)))
     }
 
-    /// All bytes of the object, wherever they are. Who deletes gets room, so a delete marker takes none.
+    /// Returns the full object size, whether inline or in chunks. A delete marker is not counted,
+    /// so that deleting frees space.
     fn counted_bytes(&self) -> Option<u64> {
         (!self.is_delete_marker).then_some(self.size)
     }
@@ -126,7 +127,7 @@ impl FieldValue for Arc<ObjectVersion> {
     }
 }
 
-/// The chunks that a row refers to, also for what it does not show.
+/// Returns the chunks referenced by a row, including by its hidden values.
 #[must_use]
 pub fn chunks_of(row: &Row) -> BTreeSet<ChunkId> {
     let mut chunks = BTreeSet::new();

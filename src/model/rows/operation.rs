@@ -1,4 +1,5 @@
-//! What clients may ask of each type of record. The order of the variants is persisted: append only.
+//! Client write operations for each record type. The variant order is part of the storage format,
+//! so only append.
 
 use std::sync::Arc;
 
@@ -17,94 +18,94 @@ use crate::model::rows::RecordType;
 pub enum Operation {
     /// Writes a register.
     PutRegister {
-        /// What it shows from now on.
         content: Content,
-        /// Which versions the client has seen, and so replaces; none replaces all that the region has applied. Those under
-        /// `lww` that the region has and the client has not seen lose to it and go to the ledger.
+        /// Versions that the client has observed and replaces. `None` replaces all versions applied
+        /// in the region. Applied `lww` versions that are not listed lose to this write and go to
+        /// the conflict log.
         context: Option<Vec<Version>>,
     },
-    /// Deletes a register, also if it is absent.
+    /// Deletes a register. Succeeds even if the register is absent.
     DeleteRegister {
-        /// As of a put: what is not named stays, unless it is under `lww`.
+        /// Versions to delete, or `None` for all applied versions. Unlisted versions remain unless
+        /// they were written under `lww`.
         context: Option<Vec<Version>>,
     },
     /// Adds to a counter.
     AddCounter {
-        /// How much; negative subtracts.
+        /// Amount to add. May be negative.
         amount: i64,
     },
-    /// Sets what the region has seen of a counter to 0.
+    /// Resets the counter additions that the region has observed.
     ResetCounter,
     /// Adds and removes members of a set.
     UpdateSet {
-        /// Members to add.
         add: Vec<SubKey>,
-        /// Members to remove; one that is also added is added.
+        /// Members to remove. `add` takes precedence for a member in both lists.
         remove: Vec<SubKey>,
     },
     /// Sets and removes fields of a map.
     UpdateMap {
-        /// Fields and their JSON texts.
+        /// Fields to set, with their values as JSON text.
         set: Vec<(SubKey, Bytes)>,
-        /// Fields to remove; one that is also set is set.
+        /// Fields to remove. `set` takes precedence for a field in both lists.
         remove: Vec<SubKey>,
     },
     /// Writes a flag.
-    PutFlag {
-        /// What it is from now on.
-        enabled: bool,
-    },
-    /// Deletes a flag, also if it is absent.
+    PutFlag { enabled: bool },
+    /// Deletes a flag. Succeeds even if the flag is absent.
     DeleteFlag,
-    /// Writes a version of an object, which is the current one then. A precondition is about the version that was.
+    /// Writes a new current version of an object. A precondition applies to the previous current
+    /// version.
     PutObject {
-        /// What it says.
         version: Arc<ObjectVersion>,
-        /// It stands beside the others; else it takes the place of the `null` version.
+        /// Whether to add a version instead of replacing the `null` version.
         keeps_versions: bool,
     },
-    /// Removes a version of an object, its tags and its access control list. A precondition is about this version.
-    /// Removing the `null` version leaves a tombstone.
+    /// Removes an object version with its tags and access control list. A precondition applies to
+    /// that version. Removing the `null` version leaves a tombstone.
     RemoveObjectVersion {
-        /// Which.
+        /// Version ID.
         id: SubKey,
     },
-    /// Gives a version of an object other tags. Changes nothing where the version is not there any more.
+    /// Replaces the tags of an object version. Has no effect if the version no longer exists.
     TagObject {
-        /// Which.
+        /// Version ID.
         id: SubKey,
-        /// Its stamp.
+        /// Expected timestamp of the version.
         of: Version,
-        /// All that it has from now on.
+        /// The complete new tag set.
         tags: Vec<(String, String)>,
     },
     /// Sets and removes parts of uploads.
     UpdateUpload {
-        /// Parts, by [`upload_part`](crate::model::object::upload_part).
+        /// Parts to set, keyed by [`upload_part`](crate::model::object::upload_part).
         set: Vec<(SubKey, Arc<ObjectVersion>)>,
-        /// Parts to remove; one that is also set is set.
+        /// Parts to remove. `set` takes precedence for a part in both lists.
         remove: Vec<SubKey>,
     },
-    /// Gives a version of an object another access control list, in the same way as [`Self::TagObject`] other tags.
+    /// Replaces the access control list of an object version, with the same semantics as
+    /// [`Self::TagObject`].
     ShareObject {
-        /// Which.
+        /// Version ID.
         id: SubKey,
-        /// Its stamp.
+        /// Expected timestamp of the version.
         of: Version,
-        /// As it is stored.
+        /// The access control list in its stored encoding.
         acl: String,
     },
-    /// Ends a version of an object, since a rule of its bucket says so: removes it, or hides it by a delete marker where it is the current one and the
-    /// bucket keeps versions. Changes nothing where it has been written anew, has become the current one or is not any more, nor of a delete marker that
-    /// hides something.
+    /// Expires an object version under a lifecycle rule. The current version in a versioned bucket
+    /// is hidden by a delete marker. Any other version is removed.
+    ///
+    /// Has no effect if the version has been overwritten, no longer matches `is_current`, or is a
+    /// delete marker that hides other versions.
     ExpireVersion {
-        /// Which.
+        /// Version ID.
         id: SubKey,
-        /// Its stamp.
+        /// Expected timestamp of the version.
         of: Version,
-        /// Whether it was the current one when the rule was looked at.
+        /// Whether the version was current when the rule was evaluated.
         is_current: bool,
-        /// Whether the bucket keeps versions.
+        /// Whether the bucket is versioned.
         keeps_versions: bool,
     },
 }
@@ -126,7 +127,7 @@ impl Operation {
         }
     }
 
-    /// The type of record it is for.
+    /// Returns the record type that the operation applies to.
     #[must_use]
     pub fn record_type(&self) -> RecordType {
         match self {
@@ -144,7 +145,8 @@ impl Operation {
         }
     }
 
-    /// The only member, field, version or part that it names; none if it names none or several, and of records that are one row.
+    /// Returns the target member, field, version or part if there is exactly one. Returns `None`
+    /// otherwise, and for single-row records.
     #[must_use]
     pub fn only_part(&self) -> Option<&SubKey> {
         match self {
@@ -159,20 +161,20 @@ impl Operation {
         }
     }
 
-    /// The most changes that it can turn into.
+    /// Returns the maximum number of changes that the operation can produce.
     #[must_use]
     pub fn changes_max(&self) -> usize {
         match self {
             Self::UpdateSet { add, remove } => add.len() + remove.len(),
             Self::UpdateMap { set, remove } => set.len() + remove.len(),
             Self::UpdateUpload { set, remove } => set.len() + remove.len(),
-            // With its tags and its list.
+            // The version, its tags and its ACL.
             Self::RemoveObjectVersion { .. } | Self::ExpireVersion { .. } => 3,
             _ => 1,
         }
     }
 
-    /// About how many bytes of changes it can turn into, the record's name apart.
+    /// Estimates the size of the changes that the operation can produce, excluding the record ID.
     #[must_use]
     pub fn size_bytes(&self) -> usize {
         let sizes = |keys: &[SubKey]| keys.iter().map(|key| key.as_str().len() + 16).sum::<usize>();
@@ -204,7 +206,7 @@ impl Operation {
     }
 }
 
-/// The one that all of them are.
+/// Returns the first subkey if all subkeys are equal.
 fn only<'a>(mut named: impl Iterator<Item = &'a SubKey>) -> Option<&'a SubKey> {
     let first = named.next()?;
     named.all(|part| part == first).then_some(first)

@@ -1,6 +1,7 @@
-//! Sets, maps and counters, decomposed into rows, against the whole types of `crdts`: the same operations, each in the
-//! context of its replica, delivered in the same order, show the same at every step at every replica. Objects and uploads are maps of their
-//! versions and parts.
+//! Compares the row-based sets, maps and counters with the reference types in the `crdts` crate.
+//!
+//! Given the same operations, causal contexts and delivery order, both must have the same value on
+//! every replica after every step. Objects and uploads are modeled as maps of versions and parts.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -27,7 +28,8 @@ type MapModel = Map<String, FieldModel, ReplicaId>;
 struct Reference {
     sets: BTreeMap<RecordId, SetModel>,
     maps: BTreeMap<RecordId, MapModel>,
-    /// Every dot of a field that was applied, removed ones too: what a writer or remover of the field has seen.
+    /// All dots applied to each field, including removed dots. This is the causal context for
+    /// writing or removing the field.
     fields: BTreeMap<(RecordId, String), VClock<ReplicaId>>,
     counters: BTreeMap<RecordId, PNCounter<ReplicaId>>,
 }
@@ -40,7 +42,7 @@ enum Effect {
 }
 
 impl Reference {
-    /// Does what a request asks for and answers how others can follow.
+    /// Executes a request and returns the effects to apply on other replicas.
     fn execute(&mut self, actor: ReplicaId, request: &WriteRequest) -> Vec<Effect> {
         let record = request.record();
         let mut effects = Vec::new();
@@ -81,11 +83,12 @@ impl Reference {
         effects
     }
 
-    /// Does what a change of an object or upload does, whose names only the region knows that has made it.
+    /// Mirrors a change to an object or upload. Uses the change instead of the request because the
+    /// origin region assigns the version IDs.
     fn repeat(&mut self, actor: ReplicaId, change: &Change) -> Vec<Effect> {
         let (record, mut effects) = (&change.record, Vec::new());
         match &change.delta {
-            // The `null` version is no map field. `convergence_test` checks its rule.
+            // The `null` version does not behave like a map field. `convergence_test` covers it.
             Delta::ObjectPut { part, .. } if *part == null_version() => {}
             Delta::ObjectPut { part, value } => {
                 self.put(actor, record, (part, &text(value)), &mut effects);
@@ -145,10 +148,12 @@ impl Reference {
     }
 }
 
-/// `crdts` would give the register the clock of the whole map; then a value would outlive its removal when another
-/// value of its field was concurrent to that. Nor does the clock of the entry do, which forgets removed dots; then an
-/// overwritten value would come back where its writer's remove came first. So the context is all that was seen of the
-/// field.
+/// Builds a map update whose context is every dot observed for the field.
+///
+/// By default `crdts` gives the register the clock of the whole map. A value would then survive its
+/// removal if another write to the field was concurrent with the removal. The entry's clock does
+/// not work either, because it drops removed dots: an overwritten value would reappear on replicas
+/// that apply its writer's remove first.
 fn map_update(
     map: &MapModel,
     field: &str,
@@ -164,7 +169,7 @@ fn map_update(
     map.update(field.to_owned(), AddCtx { clock, dot }, write)
 }
 
-/// A value that the references can hold.
+/// Converts a value to bytes that the reference model can store.
 fn text(value: &impl std::fmt::Debug) -> Bytes {
     format!("{value:?}").into()
 }
@@ -176,10 +181,10 @@ fn values<V: FieldValue>(row: &FieldRow<V>, text: impl Fn(&V) -> Bytes) -> BTree
         .collect()
 }
 
-/// Runs the references beside the replicas.
+/// Runs a reference model alongside each replica and compares the two.
 struct Beside {
     references: Vec<Reference>,
-    /// For each commit what references do.
+    /// Reference effects of each commit.
     effects: BTreeMap<usize, Vec<Effect>>,
     last: Vec<Effect>,
 }

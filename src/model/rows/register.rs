@@ -1,12 +1,15 @@
-//! Registers: versions that are causally current, resolved by the policy that each was written under.
+//! Register CRDT. Stores the causally current versions and resolves each by the policy it was
+//! written under.
 //!
-//! Which versions stay is a function of the set of writes alone, not of the order they came in:
-//! a version under `siblings` or `custom` stays until a write that has seen it replaces it; a version under `lww` stays
-//! only while it has the highest stamp of all (decision 0004 shows why that is order-independent). What goes because it
-//! was replaced leaves no trace; what goes because something ranks higher is a loser.
+//! The surviving versions depend only on the set of writes, not on their arrival order. A
+//! `siblings` or `custom` version survives until a write that has observed it replaces it. An `lww`
+//! version survives only while it has the highest timestamp (decision 0004 shows why this is
+//! order-independent). A replaced version leaves no trace, whereas an outranked version is reported
+//! as a losing version.
 //!
-//! Equal values are no conflict: all versions stay in the row, so that it is the same everywhere, but readers are shown
-//! one of those that show the same, and none loses to its equal.
+//! Equal values do not conflict. Their versions stay in the row, so that it is identical on every
+//! replica, but readers get only one of them. A version is never reported as losing to an equal
+//! value.
 
 use serde::{Deserialize, Serialize};
 
@@ -24,18 +27,17 @@ use crate::model::workspace::{ListedVersion, Summary};
 /// One version of a register.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RegisterVersion {
-    /// The change that wrote it.
+    /// Identifies the change that wrote the version.
     pub dot: Dot,
-    /// Its stamp.
     pub hlc: Hlc,
-    /// The policy it was written under.
+    /// Conflict policy that the version was written under.
     pub policy: ConflictPolicy,
-    /// What it shows; none is a delete, kept so that it can win or lose against concurrent writes.
+    /// The content, or `None` for a tombstone, which is retained to resolve concurrent writes.
     pub content: Option<Content>,
 }
 
 impl RegisterVersion {
-    /// The version as clients see it.
+    /// Returns the client-visible version.
     #[must_use]
     pub fn version(&self) -> Version {
         Version {
@@ -44,12 +46,12 @@ impl RegisterVersion {
         }
     }
 
-    /// What it shows at `now`; none of a delete and of what has expired.
+    /// Returns the content, or `None` if the version is a tombstone or has expired at `now`.
     fn content_at(&self, now: WallTime) -> Option<&Content> {
         self.content.as_ref().filter(|content| !content.is_expired(now))
     }
 
-    /// Whether nobody misses `other` where this stays instead.
+    /// Returns whether keeping this version instead of `other` loses no data.
     fn makes_up_for(&self, other: &Self) -> bool {
         match (&self.content, &other.content) {
             (Some(content), Some(other)) => content.makes_up_for(other),
@@ -58,21 +60,22 @@ impl RegisterVersion {
         }
     }
 
-    /// The total order of last-write-wins: stamp, then region; the dot settles what corrupt peers could make equal.
+    /// Returns the last-writer-wins sort key: timestamp, then region. The dot breaks ties, which
+    /// only a corrupt peer can cause.
     fn rank(&self) -> (Version, Dot) {
         (self.version(), self.dot)
     }
 }
 
-/// The row of a register: its current versions, lowest rank first. Never empty once written.
+/// The current versions of a register in ascending rank order. Never empty once written.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct RegisterRow {
     versions: Vec<RegisterVersion>,
 }
 
 impl RegisterRow {
-    /// Drops the versions under `lww` that do not have the highest rank of all. `incoming` is the write that was merged, if it was
-    /// one.
+    /// Drops every `lww` version that does not rank highest, and returns the losing versions.
+    /// `incoming` is the write just merged, or `None` after a join.
     fn resolve(&mut self, incoming: Option<&Stamped<'_>>) -> Vec<Loser> {
         let winner = match incoming {
             Some(incoming) if mutation::is_on(Mutation::LastArrivalWins) => {
@@ -97,8 +100,9 @@ impl RegisterRow {
             loser: version.version(),
             reason: match (&version.content, winner_deletes) {
                 (None, _) => LossReason::DeleteOverruled,
-                // Seen and still here: the write has not named it. It ranks higher than what it has seen, and
-                // nothing under `lww` stays beside what ranks higher, so that this write is the winner.
+                // The write observed this version but did not list it as replaced. The write must
+                // be the winner: it outranks every version it observed, and any other higher-ranked
+                // version would already have removed this `lww` version.
                 (Some(_), _) if incoming.is_some_and(|write| write.has_seen(&version.dot)) => {
                     LossReason::Overruled
                 }
@@ -110,14 +114,14 @@ impl RegisterRow {
         .collect()
     }
 
-    /// The versions, lowest rank first, deletes included.
+    /// Returns all versions, including tombstones, in ascending rank order.
     #[must_use]
     pub fn versions(&self) -> &[RegisterVersion] {
         &self.versions
     }
 
-    /// The versions that a reader is shown at `now`, highest rank first: neither deletes nor what has expired, and of
-    /// those that show the same only the highest.
+    /// Returns the versions visible at `now` in descending rank order. Skips tombstones, expired
+    /// versions and duplicates of a higher-ranked value.
     pub fn visible(&self, now: WallTime) -> impl Iterator<Item = (&RegisterVersion, &Content)> {
         let versions = self.versions.iter().enumerate().rev();
         versions.filter_map(move |(place, version)| {
@@ -131,7 +135,8 @@ impl RegisterRow {
         })
     }
 
-    /// The entity tag at `now`, without quotes: the visible versions, highest first; none if nothing is visible.
+    /// Returns the unquoted entity tag, which lists the versions visible at `now` in descending
+    /// order, or `None` if no version is visible.
     #[must_use]
     pub fn entity_tag(&self, now: WallTime) -> Option<String> {
         let versions = self
@@ -142,7 +147,7 @@ impl RegisterRow {
 }
 
 impl RowRules for RegisterRow {
-    /// Drops what the write replaces, adds it, resolves what is left.
+    /// Drops the versions that the write replaces, inserts the write and resolves conflicts.
     fn merge(&mut self, delta: &Delta, stamped: &Stamped<'_>) -> Option<Vec<Loser>> {
         let Delta::Register {
             policy,
@@ -193,7 +198,8 @@ impl RowRules for RegisterRow {
         self.versions.iter().map(|version| version.dot).collect()
     }
 
-    /// What it shows, and will show as versions expire: when that is, is the reader's business.
+    /// Lists the highest-ranked value and the values that succeed it as versions expire. Expiration
+    /// is evaluated at read time.
     fn summary(&self) -> Option<Summary> {
         let mut listed: Vec<ListedVersion> = Vec::new();
         for version in self.versions.iter().rev() {
@@ -242,11 +248,12 @@ impl RowRules for RegisterRow {
         };
         let takes = |version: &&RegisterVersion| {
             let is_named = context.is_none_or(|context| context.contains(&version.version()));
-            // Of what shows the same nothing is lost: a write that is sent again adds nothing.
+            // Replacing an equal value loses nothing and keeps a retried write from adding a
+            // sibling.
             let is_same = || Some(content?.makes_up_for(version.content.as_ref()?));
             is_named || is_same() == Some(true)
         };
-        // A delete under `lww` takes away what it does not name, too: it ranks highest.
+        // An `lww` delete ranks highest, so it also removes versions that it does not list.
         let takes_value = |version: &RegisterVersion| {
             version.content.is_some() && (write.policy == ConflictPolicy::Lww || takes(&version))
         };
@@ -255,14 +262,15 @@ impl RowRules for RegisterRow {
         }
         let replaces = match context {
             None => Replaces::Seen,
-            // Only what is here: all else is replaced already, or was not seen and so stays.
+            // List only versions in the row. Any other version is already replaced, or has not been
+            // observed and must survive.
             Some(_) => {
                 let taken = self.versions.iter().filter(takes);
                 Replaces::Exactly(taken.map(|version| version.dot).collect())
             }
         };
-        // `>=`: this write would be one more. Under `lww` too: what it does not name may have been written under another
-        // policy, and then stays.
+        // The write would add a sibling. The limit also applies under `lww`, because unlisted
+        // versions written under another policy survive.
         if replaces == Replaces::Exactly(Vec::new()) && self.versions.len() >= limits::SIBLINGS_MAX {
             let count = self.versions.len();
             return Err(WriteRefusal::TooManySiblings { count });
@@ -276,7 +284,7 @@ impl RowRules for RegisterRow {
 
     fn told(&self, written: Option<Version>, now: WallTime) -> (Option<String>, WriteEffect) {
         let mut shown = self.visible(now).map(|(version, _)| version.version());
-        // The tag of several versions would say that the client has seen them all.
+        // A tag that lists several versions would imply that the client has seen them all.
         let only = written.filter(|written| shown.next() == Some(*written) && shown.next().is_none());
         (only.map(|version| version.to_string()), WriteEffect::Written)
     }
@@ -285,8 +293,9 @@ impl RowRules for RegisterRow {
 fn is_replaced(version: &RegisterVersion, replaces: &Replaces, stamped: &Stamped<'_>) -> bool {
     match replaces {
         Replaces::Seen => stamped.has_seen(&version.dot),
-        // Both: a client can show a sibling that it has read in another region and this one had not applied. Where
-        // that sibling came later it would stay, so it has to stay everywhere.
+        // The version must be both listed and observed. A client can list a sibling that it read in
+        // another region and that the origin had not applied. That sibling survives wherever it
+        // arrives after this write, so it must survive everywhere.
         Replaces::Exactly(_) if mutation::is_on(Mutation::ReplaceUnseenSiblings) => true,
         Replaces::Exactly(dots) => dots.contains(&version.dot) && stamped.has_seen(&version.dot),
     }

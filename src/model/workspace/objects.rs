@@ -1,5 +1,6 @@
-//! Which version of an object is the current one: the newest, whatever came and went in which order. The listing index has it; the rows are
-//! looked through only when it has gone.
+//! Tracks the current version of each object, which is its newest version regardless of the order
+//! of writes and removals. The listing index stores the current version. Rows are scanned only when
+//! that version is removed.
 
 use std::ops::Bound;
 
@@ -9,7 +10,7 @@ use crate::model::rows::Row;
 use crate::model::workspace::{RowSource, Summary, Workspace};
 
 impl<S: RowSource> Workspace<'_, S> {
-    /// The current version of an object, as it will be.
+    /// Returns the current version of an object, including pending changes.
     pub(super) fn current_version(&mut self, record: &RecordId) -> Result<Option<ObjectSummary>, S::Error> {
         let exchange = self.summary(record, |source| source.summary(record))?;
         Ok(match &exchange.after {
@@ -18,9 +19,9 @@ impl<S: RowSource> Workspace<'_, S> {
         })
     }
 
-    /// A row of an object is another one from now on.
+    /// Updates an object's summary after one of its rows has changed.
     pub(super) fn summarise_object(&mut self, id: &RowId, row: Option<&Row>) -> Result<(), S::Error> {
-        // Tags do not tell which version is the current one.
+        // Tag and ACL rows do not affect which version is current.
         let Some(part) = id.sub_key.as_ref().filter(|part| is_version(part)) else {
             return Ok(());
         };
@@ -28,7 +29,8 @@ impl<S: RowSource> Workspace<'_, S> {
         let changed = row.and_then(|row| ObjectSummary::of(part, row));
         let rest = match &current {
             Some(current) if current.id == *part => {
-                // `<=`: as new as it was, it is still the newest.
+                // A row that is at least as new as before is still the newest. Newer versions sort
+                // first.
                 let is_newest = |changed: &ObjectSummary| changed.order() <= current.order();
                 match changed.as_ref().is_some_and(is_newest) {
                     true => None,
@@ -48,7 +50,8 @@ impl<S: RowSource> Workspace<'_, S> {
         Ok(())
     }
 
-    /// The newest version of an object but that in this row, which was the newest of all.
+    /// Returns the newest version of an object other than the version in row `id`, which must have
+    /// been the newest.
     pub(super) fn newest_beside(&self, id: &RowId) -> Result<Option<ObjectSummary>, S::Error> {
         let (record, rows) = (&id.record, &self.overlay.rows);
         let shown = |id: &RowId, row: &Row| ObjectSummary::of(id.sub_key.as_ref()?, row);
@@ -61,7 +64,7 @@ impl<S: RowSource> Workspace<'_, S> {
             };
             versions.extend(row.and_then(|row| shown(&null, &row)));
         }
-        // Where the newest was kept beside others, these are behind it.
+        // Versions sort newest first, so start after `id` unless it is the `null` version.
         let mut after = id.sub_key.clone().filter(|_| *id != null);
         let first = RowId {
             record: record.clone(),
@@ -72,11 +75,11 @@ impl<S: RowSource> Workspace<'_, S> {
         versions.extend(changed.next());
         while let Some((part, row)) = self.source.next_row(record, after.as_ref())? {
             let id = record.clone().sub_row(part);
-            // `>=`: the `null` version is among them already, and behind it are tags.
+            // The `null` version is already a candidate, and only tag and ACL rows follow it.
             if id >= null {
                 break;
             }
-            // What has changed is among them, too, if it is still there.
+            // Rows in the overlay have already been considered.
             let stored = if rows.contains_key(&id) {
                 None
             } else {

@@ -1,6 +1,7 @@
-//! Prepare: operations of clients become changes of one local commit, each applied at once, so that the next one sees it.
+//! Converts client operations into the changes of one local commit. Each change is applied
+//! immediately, so that it is visible to the next operation.
 //!
-//! A refused request leaves nothing: neither a change in the commit nor a trace in the overlay.
+//! A rejected request leaves the commit and the overlay unchanged.
 
 use std::sync::Arc;
 
@@ -22,19 +23,20 @@ use crate::model::usage::{Growth, UsedUp};
 use crate::model::vector::VersionVector;
 use crate::model::workspace::{ApplyError, RowSource, Summary, Workspace};
 
-/// A local commit that is being put together.
+/// A local commit under construction.
 #[derive(Debug)]
 pub struct Preparation {
     commit: Commit,
     now: WallTime,
-    /// The namespace of the current transaction has used up a quota.
+    /// Whether the current transaction's namespace has reached a quota.
     is_over_quota: bool,
     /// Growth of the current transaction, if it is being measured.
     growth: Option<Growth>,
 }
 
 impl Preparation {
-    /// Starts a commit of `origin` after what `vector` covers, with stamps from `hlc` on.
+    /// Starts a commit by `origin` that causally follows `vector`, with timestamps starting at
+    /// `hlc`.
     #[must_use]
     pub fn begin(origin: ReplicaId, vector: &VersionVector, hlc: Hlc, now: WallTime) -> Self {
         let first_seq = vector.get(&origin) + 1;
@@ -53,31 +55,36 @@ impl Preparation {
         }
     }
 
-    /// Another commit, behind this one, of which `vector` may cover the changes.
+    /// Starts a new commit whose timestamps follow this commit's. `vector` may cover this commit's
+    /// changes.
     #[must_use]
     pub fn restart(&self, vector: &VersionVector) -> Self {
         let hlc = self.commit.hlc.plus(self.commit.changes.len() as u64);
         Self::begin(self.commit.origin, vector, hlc, self.now)
     }
 
-    /// The commit; none if nothing was changed.
+    /// Returns the commit, or `None` if it has no changes.
     #[must_use]
     pub fn finish(self) -> Option<Commit> {
         (!self.commit.changes.is_empty()).then_some(self.commit)
     }
 
-    /// Turns writes into consecutive changes, in the order given: each sees what those before it have done. When one is
-    /// refused, all of them are: workspace and commit are as they were before. So they are when all together add to what is `used_up`.
+    /// Executes `writes` in order as consecutive changes, each observing the preceding writes. The
+    /// workspace and the commit are rolled back if any write is rejected, or if the combined growth
+    /// violates a quota in `used_up`.
     ///
     /// # Errors
-    /// The outer one when rows cannot be read: the workspace must be dropped. The inner one when nothing was decided.
+    /// The outer error means that rows could not be read or merged, and the workspace must be
+    /// discarded. The inner error means that a quota prevented the transaction from reaching an
+    /// outcome.
     pub fn execute_all<S: RowSource>(
         &mut self,
         workspace: &mut Workspace<'_, S>,
         writes: &[WriteRequest],
         used_up: &[UsedUp],
     ) -> Result<Result<Outcome, UsedUp>, ApplyError<S::Error>> {
-        // A single write is refused before it has done anything, but for what it adds.
+        // A single write is rejected before it changes anything, so it needs an undo log only if
+        // its growth matters.
         if writes.len() > 1 || !used_up.is_empty() || self.growth.is_some() {
             workspace.begin_batch();
         }
@@ -114,7 +121,7 @@ impl Preparation {
         self.growth.take().unwrap_or_default()
     }
 
-    /// Takes back what was done since the commit had so many changes.
+    /// Rolls back the batch and truncates the commit to its first `changes` changes.
     fn take_back<S: RowSource>(&mut self, workspace: &mut Workspace<'_, S>, changes: usize) {
         if !mutation::is_on(Mutation::KeepRefusedBatch) {
             workspace.take_back();
@@ -123,16 +130,17 @@ impl Preparation {
         workspace.undo = None;
     }
 
-    /// Turns a request into changes, and applies them to the workspace.
+    /// Converts one write into changes and applies them to the workspace.
     ///
     /// # Errors
-    /// As of [`Self::execute_all`].
+    /// The outer error means that rows could not be read or merged, and the workspace must be
+    /// discarded. The inner error means that the write was rejected.
     pub fn execute<S: RowSource>(
         &mut self,
         workspace: &mut Workspace<'_, S>,
         request: &WriteRequest,
     ) -> Result<Result<Applied, WriteRefusal>, ApplyError<S::Error>> {
-        // Before anything else: it decides also where there would be nothing to do.
+        // Check the precondition first, because it also applies to no-op writes.
         if let Some(refusal) = self.unmet_precondition(workspace, request)? {
             return Ok(Err(refusal));
         }
@@ -188,7 +196,7 @@ impl Preparation {
         }
     }
 
-    /// Says something of a version in a row of its own.
+    /// Writes the tags or ACL of a version to a separate row, if the version still exists.
     fn tag_version<S: RowSource>(
         &mut self,
         workspace: &mut Workspace<'_, S>,
@@ -244,7 +252,7 @@ impl Preparation {
         let version = shown_version(workspace, request, id)?;
         let newest = workspace.current_version(&record).map_err(ApplyError::Source)?;
         let is_current = newest.is_some_and(|newest| newest.id == *id);
-        // Newer versions may come all the time: an old one is over all the same.
+        // A noncurrent version expires even if newer versions keep arriving.
         let is_same = |version: &ObjectSummary| version.version == of && is_current == was_current;
         let Some(version) = version.filter(is_same) else {
             return self.write_parts(workspace, request, std::iter::empty());
@@ -253,7 +261,8 @@ impl Preparation {
             let beside = workspace.newest_beside(&record.sub_row(id.clone()));
             beside.map_err(ApplyError::Source)?.is_some()
         };
-        // Without versions a marker is needed only where an older one would come to light.
+        // Without versioning, a delete marker is needed only if removal would expose an older
+        // version.
         let is_kept = keeps_versions || hides_others || *id != null_version();
         let gets_marker = is_current && !version.is_delete_marker && is_kept;
         if !gets_marker && !hides_others {
@@ -266,7 +275,8 @@ impl Preparation {
         self.write_parts(workspace, request, gets_marker.then_some(marker).into_iter())
     }
 
-    /// The refusal of a request whose precondition does not hold, of what the writes before it in the commit have left.
+    /// Returns a rejection if the precondition does not hold after the preceding writes in the
+    /// commit.
     fn unmet_precondition<S: RowSource>(
         &self,
         workspace: &mut Workspace<'_, S>,
@@ -316,7 +326,7 @@ impl Preparation {
         Ok(refusal(row.and_then(|row| row.entity_tag(self.now))))
     }
 
-    /// Of a record that is one row.
+    /// Executes a write to a single-row record.
     fn write_row<S: RowSource>(
         &mut self,
         workspace: &mut Workspace<'_, S>,
@@ -334,14 +344,15 @@ impl Preparation {
         };
         let version = match delta {
             Some(delta) => Some(self.push(workspace, record, delta)?),
-            None => None, // Nothing would be another than it is, and what was not there stays so.
+            None => None, // No-op: an absent row stays absent.
         };
         let row = workspace.row(&id).map_err(ApplyError::Source)?;
         let (tag, effect) = row.unwrap_or(&nothing).rules().told(version, self.now);
         Ok(Ok(Applied { version, tag, effect }))
     }
 
-    /// Of a record that has parts. Removals come first: a part that is both removed and added is there afterwards, as documented.
+    /// Executes a write to a multi-row record. Removals must come first in `deltas`, so that a part
+    /// that is both removed and added remains, as the API documents.
     fn write_parts<S: RowSource>(
         &mut self,
         workspace: &mut Workspace<'_, S>,
@@ -359,11 +370,11 @@ impl Preparation {
             let is_there = workspace.row(&id).map_err(ApplyError::Source)?.is_some();
             if delta.is_removal() {
                 if !is_there {
-                    continue; // Nothing was seen, so there is nothing to remove.
+                    continue; // Nothing to remove.
                 }
                 removed += 1;
             } else if !is_there || record.record_type != RecordType::Set {
-                // Members count where they are new, all others each time they are set.
+                // Set members count only when new. Other parts count every time they are set.
                 added += 1;
             }
             version = Some(self.push(workspace, record.clone(), delta)?);
@@ -393,7 +404,7 @@ impl Preparation {
     }
 }
 
-/// The version of an object that a row shows, as what comes before the request has left it.
+/// Returns the visible value of object version `id`, including the effects of preceding writes.
 fn shown_version<S: RowSource>(
     workspace: &mut Workspace<'_, S>,
     request: &WriteRequest,

@@ -1,4 +1,4 @@
-//! Which copies this node is to have, and whether those that agree on a partition can be heard.
+//! Replicas assigned to this node, and quorum reachability per partition.
 
 use std::collections::BTreeSet;
 
@@ -7,7 +7,7 @@ use crate::model::agreement::{MemberId, Plan, REGION_GROUP, Voters};
 use crate::model::ids::{PartitionCount, PartitionId};
 use crate::model::partition_set::PartitionSet;
 
-/// The partitions of which a node is to have a copy.
+/// Returns the partitions that the plan assigns to a member.
 pub(super) fn copies_of(plan: &Plan, own: MemberId, partitions: PartitionCount) -> PartitionSet {
     let partitions = partitions.ids();
     partitions
@@ -16,8 +16,8 @@ pub(super) fn copies_of(plan: &Plan, own: MemberId, partitions: PartitionCount) 
 }
 
 impl State {
-    /// Whether so many of those who vote in a group are heard that they could agree. Of a group that this node is not in it knows the
-    /// plan.
+    /// Returns whether a quorum of the group's voters is reachable. Uses the planned voters if this
+    /// node is not in the group.
     pub(super) fn hears_majority(
         &self,
         own: MemberId,
@@ -33,7 +33,8 @@ impl State {
         Voters::new(planned.iter().copied().collect()).reached_by_majority(is_heard)
     }
 
-    /// Partitions that this node neither leads nor is to have a copy of, and is not leaving already.
+    /// Returns the partitions that are not assigned to this node, excluding those it leads or is
+    /// already leaving.
     pub(in crate::region) fn unplanned(&self) -> PartitionSet {
         let groups = self.groups.iter().filter(|group| {
             let partition = group.members.partition;
@@ -44,8 +45,9 @@ impl State {
 }
 
 impl MultiRaft {
-    /// Copies that this node is not to have are not read here, unless it leads: nobody tells it when it is forgotten, and from then on
-    /// they grow old. Others answer.
+    /// Marks unassigned replicas as spare, unless this node leads them, so that their reads go to
+    /// other nodes. A node is not notified when it is removed from a group, so such a replica can
+    /// silently become stale.
     pub(in crate::region) fn show_spare(&self) {
         let mut state = self.lock();
         let State {
@@ -54,7 +56,7 @@ impl MultiRaft {
             groups,
             ..
         } = &mut *state;
-        // Nothing is known yet.
+        // The membership is not known yet.
         if plan.members().is_empty() {
             return;
         }

@@ -1,4 +1,4 @@
-//! Heartbeats: what this node says of itself, and what it promises to those that it hears.
+//! Builds outgoing heartbeats and grants leases in response to incoming heartbeats.
 
 use std::collections::BTreeMap;
 use std::sync::Weak;
@@ -14,8 +14,8 @@ use crate::wire::keys::meta;
 use crate::wire::raft::encode_stamp;
 
 impl MultiRaft {
-    /// What the next heartbeat to any node says, beside its number and the time. Called by the task that keeps this node alive to
-    /// others, as [`Self::heard`] is: must not block.
+    /// Builds the next heartbeat, except for its number and time. Like [`Self::heard`], this runs
+    /// on the heartbeat task and must not block.
     pub(in crate::region) fn own_heartbeat(&self) -> NodeHeartbeat {
         let now = self.now();
         let is_unreliable = self.look_at_disk(now).is_unreliable();
@@ -27,8 +27,9 @@ impl MultiRaft {
             let unfit = unfit.as_ref();
             unfit.is_some_and(|unfit| self.can_be_led_by_others(group, unfit))
         };
-        // Without a majority promises give it no lease, and do harm: it may have missed a change of members, and a successor that it does
-        // not know may need the votes that it binds, its own too.
+        // Do not renew leases without a reachable quorum. Grants from a minority are useless and
+        // can be harmful: this node may have missed a membership change, and an unknown successor
+        // may need the votes that those grants block, including this node's.
         let gone = state.liveness.suspected(now);
         let leads: BTreeMap<PartitionId, u64> = (0..)
             .map(PartitionId)
@@ -39,7 +40,8 @@ impl MultiRaft {
                 goes_on.then_some((partition, leading.epoch.term))
             })
             .collect();
-        // A leader is bound by its own word, too, unless it relies on nobody's any more.
+        // A leader also grants the lease to itself, unless it has yielded and no longer relies on
+        // leases.
         let mut bound = leads.clone();
         bound.retain(|partition, _| {
             let leading = state.groups[usize::from(partition.0)].leading.as_ref();
@@ -51,7 +53,8 @@ impl MultiRaft {
                 leading.own_vote_at = Some(now);
             }
         }
-        // Who is to vote must have stored all that was promised. Where nothing is written, nobody would ask for that much otherwise.
+        // Incoming voters must store every closed timestamp. Without writes, nothing else would
+        // raise their floors that far.
         let to_keep = state.groups.iter().filter(|group| group.change.voters.is_some());
         let to_keep = to_keep.filter_map(|group| Some(group.leading.as_ref()?.closed.to_keep()));
         let through = through.max(to_keep.max().unwrap_or(Hlc::ZERO));
@@ -69,8 +72,11 @@ impl MultiRaft {
         }
     }
 
-    /// A heartbeat has come: what is promised to its sender. That counts from now on, before it is sent: whatever of it must survive a
-    /// crash is durable already. A heartbeat of which nothing is promised is not acknowledged.
+    /// Handles a heartbeat and returns the acknowledgment, or `None` if nothing is granted to the
+    /// sender.
+    ///
+    /// The grants bind this node immediately, before the acknowledgment is sent. Anything in it
+    /// that must survive a crash is already durable.
     pub(in crate::region) fn heard(
         &self,
         from: NodeId,
@@ -109,8 +115,8 @@ impl MultiRaft {
         drop(state);
         self.store_floor(store);
         self.note_given(heartbeat.through);
-        // Also where this node promises nothing, since it has voted in a later term: as long as nobody was elected in that, this is
-        // the one to ask.
+        // Record the leader even if this node granted no lease because it voted in a later term.
+        // Until that term has a leader, requests should still go to the sender.
         for (partition, term) in &heartbeat.leads {
             self.show_leader(*partition, from, *term);
         }
@@ -121,17 +127,18 @@ impl MultiRaft {
         })
     }
 
-    /// The region has given out stamps up to this one, maybe in partitions that this node does not hold. Other regions wait for a promise
-    /// beyond them in all partitions, also in those that this node leads.
+    /// Records that the region has issued timestamps up to `through`, possibly in partitions that
+    /// this node does not hold. Other regions wait for the closed timestamp to pass them in every
+    /// partition, including the partitions that this node leads.
     fn note_given(&self, through: Hlc) {
         let partitions = &self.context.partitions;
         let holds = |partition| self.context.groups.holds(partition);
-        // What it holds it applies itself.
+        // A node that holds every partition observes the timestamps by applying the commits.
         if through > partitions.own_through() && !partitions.ids().all(holds) {
-            // Before it is shown: what takes a stamp after that gets a greater one.
+            // Advance the clock before publishing, so that all later timestamps are greater.
             self.context.hybrid_clock.observe(through);
             partitions.note_own_stamp(through);
-            // Shippers look whether there is something to promise.
+            // Wake the log shippers to check for a new closed timestamp.
             partitions.announce(REGION_GROUP);
         }
     }
@@ -146,7 +153,7 @@ impl MultiRaft {
         );
         let me = Weak::clone(&self.me);
         let told = Box::new(move |result: Result<(), _>| {
-            // Dropped with the node: nobody needs to know then.
+            // The result is irrelevant after shutdown.
             if let Some(me) = me.upgrade() {
                 me.lock().floor.record(result.is_ok().then_some(floor));
             }

@@ -1,5 +1,4 @@
-//! What this node may do as a leader: by leases, and by promises that others have stored; where it stands for election,
-//! and whom it tells again.
+//! Leader leases, closed timestamps, election scheduling and commit index retransmission.
 
 use super::{GroupState, MultiRaft, State};
 use crate::model::agreement::votes::{VOTE_PROMISE_MS, lease_holds};
@@ -12,7 +11,8 @@ use crate::model::tick::Tick;
 use crate::raft::Group;
 
 impl MultiRaft {
-    /// Whether this node has led a group without a break until now, so that nobody else can have been elected.
+    /// Returns whether this node holds the leader lease, which guarantees that no other leader has
+    /// been elected.
     #[must_use]
     pub fn holds_lease(&self, partition: PartitionId) -> bool {
         let now = self.now();
@@ -22,14 +22,14 @@ impl MultiRaft {
         trusts_itself || self.has_lease(partition, group, now)
     }
 
-    /// Who comes next where this node is not to lead.
+    /// Returns the most preferred leader other than this node.
     pub(in crate::region) fn next_after_own(&self, partition: PartitionId) -> Option<MemberId> {
         let state = self.lock();
         let order = state.groups[usize::from(partition.0)].order(&state.plan);
         order.into_iter().find(|member| *member != self.own)
     }
 
-    /// Whether this node leads a group that it has tried to hand over.
+    /// Returns whether this node still leads a group after a failed leadership transfer.
     pub(in crate::region) fn has_yielded(&self, partition: PartitionId) -> bool {
         let state = self.lock();
         let leading = state.groups[usize::from(partition.0)].leading.as_ref();
@@ -52,12 +52,14 @@ impl MultiRaft {
         })
     }
 
-    /// Whether this node is the only member of its region, as one is from which all others were removed.
+    /// Returns whether this node is the region's only member, for example after all others were
+    /// removed.
     fn is_alone(&self) -> bool {
         self.lock().plan.members().keys().eq([&self.own])
     }
 
-    /// Takes over what other nodes have stored, for promises to other regions.
+    /// Advances the closed timestamps for other regions, based on the floors that members have
+    /// stored.
     fn renew_promises(&self) {
         let mut state = self.lock();
         let own_floor = state.floor.acknowledged();
@@ -78,7 +80,7 @@ impl MultiRaft {
                     leading.closed.acknowledged(*member, through);
                 }
             }
-            // What this leader itself will not go below is looked at when it promises.
+            // The leader's local bound is applied later, when the closed timestamp is sent.
             let through = leading.closed.promise(Hlc(u64::MAX), &group.voters);
             promised.push((partition, leading.epoch, through));
         }
@@ -92,7 +94,7 @@ impl MultiRaft {
         }
     }
 
-    /// Tells partitions whose actor was started again that this node leads them.
+    /// Resends leadership to partition actors that have restarted.
     pub(in crate::region) fn lead_again(&self) {
         let restarted = (0..).map(PartitionId).take(self.groups.len());
         for partition in restarted.filter(|partition| self.context.groups.view(*partition).has_restarted) {
@@ -110,11 +112,12 @@ impl MultiRaft {
         }
     }
 
-    /// Groups that this node leads without a lease for a while: it may have been deposed, which nobody tells a leader that has nothing
-    /// to replicate. Each once a second.
+    /// Returns the groups that this node has led without a lease for a while, each at most once per
+    /// second. Their leadership needs confirming, because an idle leader is not notified when it is
+    /// deposed.
     pub(in crate::region) fn to_confirm(&self) -> Vec<Group> {
         let now = self.now();
-        // Openraft would answer none of it.
+        // Openraft cannot respond while the disk is stalled.
         let disk_hangs = self.does_disk_hang();
         let mut state = self.lock();
         let mut doubtful = Vec::new();
@@ -137,7 +140,8 @@ impl MultiRaft {
             .collect()
     }
 
-    /// Groups that this node leads, in which a member that is there may not have heard of the last that was agreed on.
+    /// Returns the groups led by this node in which a reachable member may have missed the latest
+    /// commit index.
     pub(in crate::region) fn to_tell_again(&self) -> Vec<Group> {
         let now = self.now();
         let (led, gone) = {
@@ -158,8 +162,8 @@ impl MultiRaft {
         due
     }
 
-    /// Groups that others lead, in which this node has had entries since the last look that it did not apply: with the leader, who is
-    /// to say again how far they are agreed on.
+    /// Returns the groups in which this follower has unapplied entries and has made no progress
+    /// since the last check. Each is paired with the leader that should resend its commit index.
     pub(in crate::region) fn to_ask_again(&self) -> Vec<(PartitionId, NodeId)> {
         let all = (0..).map(PartitionId).take(self.groups.len());
         let found: Vec<(PartitionId, Option<RaftIndex>)> = all
@@ -181,16 +185,19 @@ impl MultiRaft {
         due.into_iter().filter_map(leader).collect()
     }
 
-    /// What is to be done ten times a second: promises renewed, and the groups in which to stand for election.
+    /// Advances closed timestamps and returns the groups in which to start an election. Called ten
+    /// times per second.
     pub(in crate::region) fn tend(&self) -> Vec<Group> {
         if self.is_alone() {
-            // There is nobody to send a heartbeat to, with which a leader binds itself.
+            // A leader renews its local lease grant when it builds a heartbeat, which nothing else
+            // triggers without peers.
             let _ = self.own_heartbeat();
         }
         self.renew_promises();
         let now = self.now();
         let disk = self.look_at_disk(now);
-        // Nobody may vote before, and a disk that hangs stores no vote.
+        // Voting is not allowed for one lease period after startup, and a stalled disk cannot
+        // persist a vote.
         if now.millis_since(self.started) < VOTE_PROMISE_MS || disk.hangs() {
             return Vec::new();
         }
@@ -205,7 +212,7 @@ impl MultiRaft {
         let gone = liveness.suspected(now);
         let mut due = Vec::new();
         for (partition, group) in (0..).map(PartitionId).zip(groups.iter_mut()) {
-            // Who only learns, or knows nothing of the group yet, stands for nothing.
+            // Learners and nodes without the group's membership do not campaign.
             let may_stand = group.members.nodes.contains_key(&self.own);
             if group.leading.is_some() || !liveness.is_leaderless(now, partition, &group.voters) {
                 group.candidacy.led();
@@ -216,7 +223,8 @@ impl MultiRaft {
                 continue;
             }
             let mut order = group.order(plan);
-            // A node whose disk is unreliable would give the group up again: it stands after the others.
+            // A node with an unreliable disk campaigns last, since it would give up leadership
+            // again.
             order.sort_by_key(|member| disk.is_unreliable() && *member == self.own);
             let candidate = Epoch {
                 term: group.term + 1,

@@ -1,9 +1,10 @@
-//! What one node knows and has promised in all groups of its region, and the decisions around openraft: who leads, who
-//! stands for election, what is promised to whom. The decisions themselves are in [`crate::model::agreement`]; here they get
-//! the time, the disk and the other nodes.
+//! A node's state across all Raft groups in its region: leadership, elections, leases and closed
+//! timestamps. Connects the decision logic in [`crate::model::agreement`] to the clock, the disk
+//! and the peers.
 //!
-//! One short lock; nobody waits while it is held. Here is what is known, and what openraft says of it; beside it [`heartbeats`],
-//! [`votes`], what [`leases`] allow, [`copies`] of partitions, [`yielding`] to the next leader, and who is [`unfit`] to lead.
+//! One lock guards the state and is never held while waiting. This module defines the state and
+//! updates it from openraft. Submodules cover [`heartbeats`], [`votes`], [`leases`], partition
+//! [`copies`], [`yielding`] leadership and [`unfit`] nodes.
 
 mod copies;
 mod heartbeats;
@@ -39,57 +40,59 @@ use crate::region::commit_index::CommitIndexQueue;
 use crate::region::divergence::Divergence;
 use crate::region::recovery::Recovery;
 
-/// This node leads a group.
+/// State of a group that this node leads.
 struct Leading {
     epoch: Epoch,
     closed: ClosedTimestamp,
-    /// When it last promised its own vote to itself.
+    /// Time at which this leader last granted the lease to itself.
     own_vote_at: Option<Tick>,
     since: Tick,
-    /// When it last had a lease, or was looked after for having none.
+    /// Last time that the lease was valid or a leadership confirmation was scheduled.
     sure_at: Tick,
-    /// It hands over, or has tried to. Nobody is bound to it from then on, so that it has no lease either.
+    /// Whether a leadership transfer has been attempted. Members are then released, so this leader
+    /// has no lease.
     has_yielded: bool,
-    /// It does so now.
+    /// Whether a leadership transfer is in progress.
     is_handing_over: bool,
-    /// Nobody is to renew a promise.
+    /// Whether heartbeats have stopped requesting lease renewals.
     is_yielding: bool,
 }
 
-/// What is known of one group, apart from openraft.
+/// Per-group state kept outside openraft.
 pub(super) struct GroupState {
     term: u64,
-    /// As openraft has them.
+    /// Membership as reported by openraft.
     pub(super) members: GroupMembers,
-    /// Who must agree to what this node promises as the leader: the voters, and those that are to take their place.
+    /// Voters that must acknowledge leases and closed timestamps: the current voters and their
+    /// intended replacements.
     voters: Voters,
     pub(super) change: MembershipChange,
     candidacy: Candidacy,
     leading: Option<Leading>,
-    /// How far entries were applied, of more, when that was last looked at.
+    /// Applied index at the last check, if the log had unapplied entries.
     applied_of_more: Option<RaftIndex>,
-    /// Floors that came with votes for this node, and for which candidacy.
+    /// Closed timestamp floors received with votes for this node, by candidacy.
     told: Vec<(Epoch, Hlc)>,
-    /// This node is no member any more, and is about to give its copy up.
+    /// Whether this node is about to drop its replica.
     pub(super) is_leaving: bool,
-    /// It is not to have a copy, and does not lead.
+    /// Whether this node is neither assigned a replica nor the leader.
     is_spare: bool,
     pub(super) recovery: Recovery,
     /// Set while this node's replica conflicts with the leader's log.
     pub(super) divergence: Option<Divergence>,
 }
 
-/// What this leader does about a group's members.
+/// The leader's progress on a membership change.
 #[derive(Default)]
 pub(super) struct MembershipChange {
-    /// Somebody is at it.
+    /// Whether a task is executing a step.
     pub(super) is_under_way: bool,
-    /// The voters that take the place of those before, from when that is intended.
+    /// The intended voter set, recorded before the change is proposed.
     pub(super) voters: Option<BTreeSet<MemberId>>,
 }
 
 impl GroupState {
-    /// The members, or what is to become of them, have changed.
+    /// Recomputes `voters` after the membership or the intended voters change.
     pub(super) fn update_voters(&mut self) {
         let now = &self.members.voters;
         if !now.is_joint() && self.change.voters.as_ref() == Some(now.latest()) {
@@ -102,19 +105,20 @@ impl GroupState {
         };
     }
 
-    /// This node leads the group, and does not hand it over.
+    /// Returns whether this node leads the group and is not transferring leadership.
     pub(super) fn is_led(&self) -> bool {
         let leading = self.leading.as_ref();
         leading.is_some_and(|leading| !leading.is_handing_over)
     }
 
-    /// Whether these voters could decide alone from now on without breaking what this leader has promised.
+    /// Returns whether `voters` could replace the current voters without violating this leader's
+    /// closed timestamp.
     pub(super) fn is_promise_kept_by(&self, voters: &BTreeSet<MemberId>) -> bool {
         let leading = self.leading.as_ref();
         leading.is_some_and(|leading| leading.closed.is_kept_by(&Voters::new(voters.clone())))
     }
 
-    /// The voters in the order in which they should lead.
+    /// Returns the voters in order of leadership preference.
     fn order(&self, plan: &Plan) -> Vec<MemberId> {
         let planned = plan.order(self.members.partition);
         let voters = &self.members.voters;
@@ -128,7 +132,7 @@ impl GroupState {
 
 pub(super) struct State {
     pub(super) plan: Arc<Plan>,
-    /// What this node is to have by it.
+    /// Partitions that the plan assigns to this node.
     own_copies: PartitionSet,
     promises: VotePromises,
     floor: ClosedTimestampFloor,
@@ -137,28 +141,27 @@ pub(super) struct State {
 }
 
 impl State {
-    /// The member of the region on a node.
+    /// Returns the member ID of `node`, if it belongs to the region.
     fn member(&self, node: NodeId) -> Option<MemberId> {
         let members = self.plan.members().keys();
         members.copied().find(|member| member.node == node)
     }
 }
 
-/// What [`MultiRaft`] works with.
+/// Dependencies and settings of [`MultiRaft`].
 pub struct MultiRaftParts {
-    /// This node.
     pub own: MemberId,
-    /// With whom the region was bootstrapped, this node included; nobody where this node was added later.
+    /// Members that bootstrapped the region, including this node. Empty if this node was added
+    /// later.
     pub initial_members: BTreeSet<MemberId>,
-    /// How many voters a partition should have.
+    /// Target number of voters per partition.
     pub factor: ReplicationFactor,
-    /// The nodes of the region by configuration, with their zones.
+    /// Configured nodes in the region and their zones.
     pub nodes: BTreeMap<NodeId, Option<Zone>>,
-    /// The node.
     pub context: Arc<NodeContext>,
-    /// Its partitions, in order.
+    /// Partition handles, indexed by partition ID.
     pub partitions: Arc<[PartitionHandle]>,
-    /// The floor as it was stored.
+    /// Persisted closed timestamp floor.
     pub floor: Hlc,
     /// The lowest incarnation that cannot have been in use before this node started.
     pub earliest_incarnation: Incarnation,
@@ -166,7 +169,7 @@ pub struct MultiRaftParts {
     pub forces_new_incarnation: bool,
 }
 
-/// All raft groups of a node.
+/// All Raft groups on a node.
 pub struct MultiRaft {
     pub(super) own: MemberId,
     pub(super) initial_members: BTreeSet<MemberId>,
@@ -174,15 +177,16 @@ pub struct MultiRaft {
     pub(super) nodes: BTreeMap<NodeId, Option<Zone>>,
     pub(super) context: Arc<NodeContext>,
     pub(super) partitions: Arc<[PartitionHandle]>,
-    /// To the other nodes; set once they are kept, which needs this first.
+    /// Connections to the other nodes. Set after construction, because the connection tasks need
+    /// this value first.
     pub(super) connections: OnceLock<PeerConnections>,
-    /// What other nodes are still to be told of the groups that this one leads.
+    /// Pending commit index notifications for the groups that this node leads.
     pub(super) commit_indexes: CommitIndexQueue,
     pub(super) earliest_incarnation: Incarnation,
     pub(super) forces_new_incarnation: bool,
     groups: Vec<RwLock<Option<Group>>>,
     started: Tick,
-    /// What [`Self::look_at_disk`] has found last.
+    /// Result of the last [`Self::look_at_disk`] call.
     disk_hangs: AtomicBool,
     state: Mutex<State>,
     me: Weak<Self>,
@@ -195,7 +199,7 @@ impl std::fmt::Debug for MultiRaft {
 }
 
 impl MultiRaft {
-    /// The groups of a node that starts. None of them runs yet.
+    /// Creates the state for all groups without starting them.
     #[must_use]
     pub fn new(parts: MultiRaftParts) -> Arc<Self> {
         let now = parts.context.clock.tick();
@@ -205,7 +209,8 @@ impl MultiRaft {
             .map(|member| (*member, NodeRole::Active))
             .collect();
         let count = parts.partitions.len();
-        // Until openraft says more: this node alone, which is not among them.
+        // Placeholder until openraft reports the membership: this node is the only voter, but not a
+        // member.
         let voters = Voters::new([parts.own].into());
         let group = |partition| GroupState {
             term: 0,
@@ -255,13 +260,14 @@ impl MultiRaft {
         })
     }
 
-    /// How other nodes are reached. Before the groups are started; only the first call counts.
+    /// Sets the peer connections. Must be called before the groups start. Later calls have no
+    /// effect.
     pub(crate) fn connect(&self, connections: PeerConnections) {
         let _ = self.connections.set(connections);
         self.context.groups.set_judge(Box::new(Weak::clone(&self.me)));
     }
 
-    /// This, for a task of its own; none while it is made or dropped.
+    /// Returns an `Arc` to `self` for spawning tasks, or `None` during construction or drop.
     pub(super) fn shared(&self) -> Option<Arc<Self>> {
         self.me.upgrade()
     }
@@ -274,7 +280,7 @@ impl MultiRaft {
         self.context.clock.tick()
     }
 
-    /// This node's member of a group, while it runs.
+    /// Returns the local member of a group, if it is running.
     #[must_use]
     pub fn group(&self, partition: PartitionId) -> Option<Group> {
         let group = self.groups.get(usize::from(partition.0))?;
@@ -286,9 +292,9 @@ impl MultiRaft {
         *place = group;
     }
 
-    // --- what openraft says
+    // --- Status updates from openraft
 
-    /// The status of a group has changed.
+    /// Handles a change in a group's Raft status.
     pub(super) fn take_status(&self, group: &Group, status: &RaftStatus) {
         let (partition, now) = (group.partition(), self.now());
         let mut state = self.lock();
@@ -299,7 +305,7 @@ impl MultiRaft {
         let epoch = status.leader.filter(|_| status.is_leader);
         let before = known.leading.as_ref().map(|leading| leading.epoch);
         if epoch != before {
-            // What another leadership has intended, its log says.
+            // An intended voter change carries over to a new epoch only through the log.
             known.change.voters = None;
         }
         known.update_voters();
@@ -337,10 +343,10 @@ impl MultiRaft {
         self.partitions[usize::from(partition.0)].send(PartitionMessage::Led(leadership));
     }
 
-    /// Plans for the nodes that the region has now.
+    /// Recomputes the placement plan if the region's membership has changed.
     fn plan_anew(&self, state: &mut State, now: Tick) {
         let members = &state.groups[usize::from(REGION_GROUP.0)].members.nodes;
-        // Nothing is known before the group's first entry is.
+        // The membership is empty until the group's first entry arrives.
         if members.is_empty() || members == state.plan.members() {
             return;
         }
@@ -358,7 +364,7 @@ impl MultiRaft {
         state.plan = Arc::new(plan);
     }
 
-    /// A group does not run any more on this node.
+    /// Clears the state of a group that has stopped on this node.
     pub(super) fn ended(&self, partition: PartitionId) {
         self.set_group(partition, None);
         let led = self.lock().groups[usize::from(partition.0)].leading.take();
@@ -370,7 +376,7 @@ impl MultiRaft {
         }
     }
 
-    /// This node leads a group from now on, or does not any more.
+    /// Publishes that this node has gained or lost leadership of a group.
     fn show_leadership(&self, partition: PartitionId, epoch: Option<Epoch>, status: &RaftStatus) {
         let region = self.context.identity.region;
         let leader = match epoch {
@@ -392,7 +398,7 @@ impl MultiRaft {
         });
     }
 
-    /// Another node says that it leads, or openraft does.
+    /// Publishes another node as the leader, as reported by a heartbeat or by openraft.
     fn show_leader(&self, partition: PartitionId, leader: NodeId, term: Term) {
         if leader == self.own.node {
             return;
@@ -401,11 +407,13 @@ impl MultiRaft {
         self.context.groups.update(partition, |view| {
             let is_news = view.leader.is_none_or(|(known, since)| {
                 if known == own {
-                    // Openraft says when this node does not lead any more: a term may have two leaders, one after the other, and the word of
-                    // the first would keep the second from serving for ever. But it says nothing while the disk hangs.
+                    // Only openraft may end local leadership: a term can have two successive
+                    // leaders, and a heartbeat from the first would permanently stop the second
+                    // from serving. The exception is a stalled disk, during which openraft reports
+                    // nothing.
                     disk_hangs && since < term
                 } else {
-                    // `<=`: not a leader of an earlier term, which has not noticed.
+                    // Ignore a deposed leader from an earlier term.
                     since <= term
                 }
             });
@@ -416,7 +424,7 @@ impl MultiRaft {
         });
     }
 
-    /// The epoch in which this node would stand for election now.
+    /// Returns the epoch in which this node would campaign next.
     pub(super) fn candidacy(&self, partition: PartitionId) -> Epoch {
         Epoch {
             term: self.lock().groups[usize::from(partition.0)].term + 1,
@@ -424,7 +432,7 @@ impl MultiRaft {
         }
     }
 
-    /// Whether this node hears so many others that they could agree without the rest; if not, whom it does not hear.
+    /// Returns the unreachable nodes if the group has no reachable quorum, or `None` otherwise.
     pub(super) fn lost_majority(&self, partition: PartitionId) -> Option<Vec<NodeId>> {
         let now = self.now();
         let state = self.lock();
@@ -433,7 +441,7 @@ impl MultiRaft {
         (!is_heard).then(|| gone.iter().map(|member| member.node).collect())
     }
 
-    /// Whom this node does not hear, and which groups cannot agree on anything without them.
+    /// Returns the unreachable nodes and the groups that have no quorum without them.
     fn silence(&self) -> Silence {
         let now = self.now();
         let state = self.lock();
@@ -447,7 +455,7 @@ impl MultiRaft {
     }
 }
 
-/// Weak: the table is the context's, which this holds.
+/// Uses `Weak` to avoid a cycle: `MultiRaft` holds the context, which owns the group table.
 impl GroupJudge for Weak<MultiRaft> {
     fn holds_lease(&self, partition: PartitionId) -> bool {
         self.upgrade().is_some_and(|raft| raft.holds_lease(partition))

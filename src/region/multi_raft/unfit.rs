@@ -1,9 +1,12 @@
-//! Nodes that are not to lead, though they live: this one while its disk hangs, and others that say that they do not serve.
+//! Keeps leadership away from nodes that are alive but unhealthy: this node while its disk is
+//! stalled, and peers that report they cannot serve.
 //!
-//! Heartbeats wait for no disk. A leader whose disk hangs would therefore be the leader for as long as that lasts, and nobody could write
-//! what it leads. So it does not name that any more: its leases end, since nobody renews a promise, and others elect as if it were gone. Where
-//! the disk hangs again and again, that lasts until it was well for a while: one that takes 6 s for each batch would cost its groups their leases each time,
-//! and its node would stay the leader.
+//! Heartbeats do not depend on the disk, so a leader with a stalled disk would keep its groups and
+//! block their writes. It therefore omits those groups from its heartbeats. Its leases expire, and
+//! the other members elect a new leader.
+//!
+//! After repeated stalls, this continues for a stabilization period. Otherwise a disk that takes 6
+//! s per batch would lose its leases on every batch while its node remained the leader.
 
 use std::collections::BTreeSet;
 use std::sync::atomic::Ordering;
@@ -15,7 +18,7 @@ use crate::model::limits;
 use crate::model::tick::Tick;
 
 impl MultiRaft {
-    /// Looks whether the disk of this node hangs, or has of late.
+    /// Checks whether the local disk is stalled or was recently, and logs transitions.
     pub(super) fn look_at_disk(&self, now: Tick) -> CommitDelay {
         let (context, region) = (&self.context, self.context.identity.region);
         let delay = context.health.commit_delay(context.committer.as_ref(), now);
@@ -36,12 +39,13 @@ impl MultiRaft {
         delay
     }
 
-    /// Whether its disk hung when this node looked last.
+    /// Returns whether the disk was stalled at the last check.
     pub(super) fn does_disk_hang(&self) -> bool {
         self.disk_hangs.load(Ordering::Relaxed)
     }
 
-    /// How this node is, for the others. One whose disk has hung of late must get nothing to lead, whatever its own thresholds say.
+    /// Returns the health to report to peers. A recent disk stall overrides the configured
+    /// thresholds, so that no leadership is transferred to this node.
     pub(in crate::region) fn own_health(&self) -> NodeHealth {
         let mut health = self.context.health.found();
         let disk = self.look_at_disk(self.now());
@@ -54,7 +58,8 @@ impl MultiRaft {
         health
     }
 
-    /// The members that should get nothing to lead: they are not heard, or have said of late that they do not serve.
+    /// Returns the members that should not lead because they are unreachable or recently reported
+    /// being unhealthy.
     pub(super) fn unfit(&self, state: &State, now: Tick) -> BTreeSet<MemberId> {
         let mut unfit = state.liveness.suspected(now);
         let members = state.plan.members().keys().copied();
@@ -62,7 +67,8 @@ impl MultiRaft {
         unfit
     }
 
-    /// Whether others can lead a group. Where they cannot, giving it up would only end the reads that rest on leases.
+    /// Returns whether the group has a healthy quorum without this node. If not, giving up
+    /// leadership would only disable lease reads.
     pub(super) fn can_be_led_by_others(&self, group: &GroupState, unfit: &BTreeSet<MemberId>) -> bool {
         group.voters.can_spare(self.own, |voter| !unfit.contains(&voter))
     }

@@ -1,4 +1,4 @@
-//! Votes, as openraft asks for them and gives them, and the floors that go with them.
+//! Vote policy callbacks, and the closed timestamp floors that accompany votes.
 
 use super::MultiRaft;
 use crate::model::agreement::Epoch;
@@ -26,7 +26,8 @@ impl MultiRaft {
         let now = self.now();
         let mut state = self.lock();
         state.promises.record(partition, is_granted);
-        // Only who can win is given the time for it: a candidate that lacks entries would keep those that have them waiting.
+        // Postpone campaigning only after granting a vote. Otherwise a candidate with a stale log
+        // would delay members that can win.
         if is_granted {
             state.groups[usize::from(partition.0)].candidacy.voted(now);
         }

@@ -1,4 +1,4 @@
-//! Handing groups over: to whom, and how this node stands to them meanwhile.
+//! Successor selection and local state transitions for leadership transfers.
 
 use super::{GroupState, MultiRaft};
 use crate::context::group_table::GroupView;
@@ -9,13 +9,16 @@ use crate::model::tick::Tick;
 use crate::partition::{Leadership, PartitionMessage};
 use crate::raft::Group;
 
-/// How long a node and a leadership must have lasted before the group is handed to the node that should lead it.
+/// Minimum node uptime and leadership duration before a group is transferred to its preferred
+/// leader.
 const STABLE_MS: u64 = 3_000;
-/// Groups that are handed back at a time: each takes no writes for about half a second.
+/// Maximum number of concurrent rebalancing transfers. Each blocks the group's writes for about
+/// half a second.
 const HAND_BACK_MAX: usize = 4;
 
 impl MultiRaft {
-    /// Groups that somebody else should lead, who is here again or reaches more nodes, and who; a few of them.
+    /// Returns a limited number of groups to transfer, each with a preferred leader that has
+    /// returned or can reach more nodes.
     pub(in crate::region) fn to_hand_back(&self) -> Vec<(Group, MemberId)> {
         let now = self.now();
         let is_stable = |since: Tick| now.millis_since(since) >= STABLE_MS;
@@ -23,7 +26,7 @@ impl MultiRaft {
             return Vec::new();
         }
         let state = self.lock();
-        // Whose disk is full or hangs would lose it again, and get it again.
+        // Leadership would flap on a node whose disk is full or stalled.
         let unfit = self.unfit(&state, now);
         let is_busy = |group: &GroupState| {
             group
@@ -57,7 +60,7 @@ impl MultiRaft {
             .collect()
     }
 
-    /// The groups that this node leads, each with who should lead it next: for a node that stops.
+    /// Returns the groups to transfer before shutdown, each with its successor.
     pub(in crate::region) fn to_leave(&self) -> Vec<(Group, MemberId)> {
         let now = self.now();
         let state = self.lock();
@@ -79,7 +82,8 @@ impl MultiRaft {
             .collect()
     }
 
-    /// From here on this leader takes nothing new. Its epoch, if it leads.
+    /// Stops accepting new requests as the leader. Returns the epoch, or `None` if this node is not
+    /// the leader or is already transferring.
     pub(in crate::region) fn begin_to_yield(&self, partition: PartitionId) -> Option<Epoch> {
         let epoch = {
             let mut state = self.lock();
@@ -97,7 +101,8 @@ impl MultiRaft {
         Some(epoch)
     }
 
-    /// From here on nobody is bound to it.
+    /// Releases the lease granted to the leader of `epoch`. On that leader, also stops lease
+    /// renewals.
     pub(in crate::region) fn set_free(&self, partition: PartitionId, epoch: Epoch) {
         let now = self.now();
         let mut state = self.lock();
@@ -106,13 +111,13 @@ impl MultiRaft {
             leading.is_yielding = true;
             leading.own_vote_at = None;
         }
-        // Whoever should lead stands at once; the others leave it the time.
+        // The successor campaigns immediately, so the other members delay their campaigns.
         group.candidacy.led();
         group.candidacy.voted(now);
         state.promises.release(partition, epoch);
     }
 
-    /// Nobody else was elected: this leader goes on.
+    /// Resumes serving if this node is still the leader in `epoch`.
     pub(in crate::region) fn resume(&self, group: &Group, epoch: Epoch) {
         let partition = group.partition();
         let floor = {
@@ -136,8 +141,8 @@ impl MultiRaft {
         self.partitions[usize::from(partition.0)].send(PartitionMessage::Led(Some(leadership)));
     }
 
-    /// In which epoch this node leads a group, if it does and takes writes: it has applied all that was agreed on before it began
-    /// to.
+    /// Returns the epoch if this node is the leader and accepts writes, which implies that it has
+    /// applied everything committed before it started serving.
     pub(in crate::region) fn leads_now_in(&self, partition: PartitionId) -> Option<Epoch> {
         let epoch = {
             let state = self.lock();
@@ -149,7 +154,7 @@ impl MultiRaft {
         is_serving.then_some(epoch)
     }
 
-    /// Whether this node still leads a group in an epoch.
+    /// Returns whether this node still leads the group in `epoch`.
     pub(in crate::region) fn leads_in(&self, partition: PartitionId, epoch: Epoch) -> bool {
         let state = self.lock();
         let leading = state.groups[usize::from(partition.0)].leading.as_ref();

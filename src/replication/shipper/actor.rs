@@ -1,4 +1,4 @@
-//! The shell of a shipper: messages in, what they set in motion out.
+//! The shipper actor's state and message dispatch.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -25,30 +25,30 @@ use crate::ports::blocking::EndedEarly;
 use crate::replication::shipper::ShipperMessage;
 use crate::wire::batch::Packer;
 
-/// What a shipper starts from.
+/// Startup arguments of a shipper.
 pub(crate) struct ShipperArguments {
     pub(crate) context: Arc<NodeContext>,
-    /// The region that it ships to.
+    /// Destination region.
     pub(crate) peer: Arc<PeerRegion>,
-    /// The link to the node that it ships to.
+    /// Link to the destination node.
     pub(crate) link: Arc<Link>,
-    /// The node's partitions, in order.
+    /// Local partition handles, indexed by partition ID.
     pub(crate) partitions: Arc<[PartitionHandle]>,
 }
 
-/// The actor.
+/// Actor that ships commits and heartbeats to one remote node.
 pub(crate) struct ShipperActor;
 
 pub(super) struct Session {
     pub(super) control: mpsc::Sender<Bytes>,
     pub(super) lanes: Vec<mpsc::Sender<Bytes>>,
-    /// Vectors told by heartbeat on this connection.
+    /// Last version vector sent in a heartbeat on this connection, per partition.
     pub(super) told: Vec<VersionVector>,
-    /// What this node leads, as told on this connection.
+    /// Last set of led partitions sent on this connection.
     pub(super) told_leads: Option<Leads>,
 }
 
-/// The actor's state.
+/// State of a shipper actor.
 pub(crate) struct Shipper {
     pub(super) context: Arc<NodeContext>,
     pub(super) peer: Arc<PeerRegion>,
@@ -57,20 +57,20 @@ pub(crate) struct Shipper {
     pub(super) outbox: Outbox,
     /// Shared with the thread that packs a large batch.
     pub(super) packer: Arc<Mutex<Packer>>,
-    /// What this node led when it was last looked at what is shipped to the peer; of several nodes only.
+    /// Partitions that this node led at the last routing update. Only used in multi-node regions.
     pub(super) led: BTreeMap<PartitionId, Term>,
     pub(super) session: Option<Session>,
-    /// When the earliest pump that was scheduled is due.
+    /// Deadline of the earliest scheduled pump.
     pub(super) pump_due: Option<Tick>,
     pub(super) pace: Pace,
     pub(super) is_growth_announced: Arc<AtomicBool>,
-    /// The lane that is served next, and where among its partitions a lane begins.
+    /// Next lane in the round-robin. `next_turn` selects the lane's first partition.
     pub(super) next_lane: u16,
     pub(super) next_turn: u16,
-    /// The next lane's turn is on its way.
+    /// Whether the next lane's turn is already scheduled.
     pub(super) is_turn_scheduled: bool,
     pub(super) heartbeats: u32,
-    /// What was promised on this connection, and whether the next promise is on its way.
+    /// Last closed timestamp sent to the peer.
     pub(super) promised: Hlc,
     pub(super) is_promise_due: bool,
 }
@@ -94,7 +94,7 @@ impl Actor for ShipperActor {
         let is_growth_announced = Arc::new(AtomicBool::new(false));
         let (me, announced) = (myself.clone(), Arc::clone(&is_growth_announced));
         context.partitions.subscribe(Box::new(move |_| {
-            // One message is enough until it is handled.
+            // Keep at most one such message in the mailbox.
             if !announced.swap(true, Ordering::AcqRel) {
                 let _ = me.cast(ShipperMessage::LogGrown);
             }

@@ -1,4 +1,4 @@
-//! What a shipper makes of a new connection.
+//! Initializes a shipper's session on a new connection.
 
 use ractor::ActorRef;
 
@@ -29,7 +29,8 @@ impl Shipper {
             told_leads: None,
         });
         self.check_own(&vectors);
-        // What the peer has is known before its first heartbeat, so that a node that has just started knows what it lacks.
+        // Record the peer's version vectors before its first heartbeat, so that a node that just
+        // started can detect missing changes.
         self.peer.heard(
             &self.link,
             self.context.clock.tick(),
@@ -49,9 +50,11 @@ impl Shipper {
         self.pump(myself).await
     }
 
-    /// What the peer has of this region's own changes and this node has not was lost here: the partition must know
-    /// before it gives the same seqs out again. A node among several is more likely to be behind; what it hears by heartbeat
-    /// tells.
+    /// Reports changes from this region that the peer has but this node lost, before the partition
+    /// reuses their sequence numbers.
+    ///
+    /// Skipped in multi-node regions, where the node is more likely just lagging. Heartbeat
+    /// processing detects loss there.
     fn check_own(&self, vectors: &[PartitionVector]) {
         if !self.context.groups.is_alone() {
             return;

@@ -1,11 +1,11 @@
-//! How others reach a shipper.
+//! Handle for sending messages to a shipper.
 
 use ractor::ActorRef;
 
 use crate::context::peer_node::PeerNode;
 use crate::replication::shipper::ShipperMessage;
 
-/// A shipper's address.
+/// Handle to a running shipper.
 #[derive(Debug, Clone)]
 pub struct ShipperHandle {
     peer: PeerNode,
@@ -13,24 +13,24 @@ pub struct ShipperHandle {
 }
 
 impl ShipperHandle {
-    /// The handle of a running shipper. From here on it hears of every log that grows.
+    /// Wraps a running shipper, which is already subscribed to log appends.
     pub(crate) fn new(peer: PeerNode, actor: ActorRef<ShipperMessage>) -> Self {
         Self { peer, actor }
     }
 
-    /// The node that it ships to.
+    /// Returns the destination node.
     #[must_use]
     pub fn peer(&self) -> PeerNode {
         self.peer
     }
 
-    /// Ships what waits without the batch delay.
+    /// Ships pending commits without waiting for the batch delay.
     pub fn ship_now(&self) {
         self.tell(ShipperMessage::ShipNow);
     }
 
     pub(crate) fn tell(&self, message: ShipperMessage) {
-        // An error means that the shipper has stopped: the node stops.
+        // Fails only if the shipper has stopped, which means that the node is shutting down.
         let _ = self.actor.cast(message);
     }
 }

@@ -1,44 +1,45 @@
-//! What a shipper is told.
+//! Messages handled by a shipper.
 
 use bytes::Bytes;
 use tokio::sync::mpsc;
 
 use crate::wire::messages::{PartitionVector, Rewind};
 
-/// A message to a shipper. What is said of a connection comes between `Connected` and `Disconnected`.
+/// A message to a shipper. Messages about a connection arrive between its `Connected` and
+/// `Disconnected`.
 #[derive(Debug)]
 pub(crate) enum ShipperMessage {
     Connected(Connected),
     Disconnected,
-    /// A log has grown.
+    /// Commits were appended to a partition log.
     LogGrown,
-    /// The batch delay has passed, or more is due.
+    /// The batch delay has elapsed, or more batches are ready.
     Pump,
     /// The next lane's share of the batch delay has passed.
     PumpLane,
-    /// The peer has durably applied these.
+    /// The peer has durably applied these version vectors.
     Acknowledged(Vec<PartitionVector>),
-    /// The peer wants a partition again.
+    /// The peer requests retransmission for a partition.
     Rewound(Rewind),
-    /// The peer has told by heartbeat what it has durably applied.
+    /// The peer reported its durably applied version vectors in a heartbeat.
     PeerAdvanced(Vec<PartitionVector>),
     /// Leadership has moved among the nodes of the peer's region.
     LeadersChanged,
-    /// Tell the peer what was applied here.
+    /// Sends the periodic heartbeat.
     Heartbeat,
-    /// The same, between two heartbeats: there is something new to promise.
+    /// Sends an extra heartbeat because the closed timestamp has advanced.
     Promise,
-    /// Somebody waits for the peer's acknowledgement: ship without the batch delay.
+    /// Skips the batch delay because a request is waiting for the peer's acknowledgment.
     ShipNow,
 }
 
-/// A connection that is ready: frames go into channels.
+/// Frame channels and initial peer state of an established connection.
 #[derive(Debug)]
 pub(crate) struct Connected {
-    /// For heartbeats.
+    /// Channel for heartbeats.
     pub(crate) control: mpsc::Sender<Bytes>,
-    /// For batches.
+    /// One channel for batches per lane.
     pub(crate) lanes: Vec<mpsc::Sender<Bytes>>,
-    /// What the peer has durably applied.
+    /// The peer's durably applied version vectors.
     pub(crate) vectors: Vec<PartitionVector>,
 }

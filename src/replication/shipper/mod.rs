@@ -1,10 +1,12 @@
-//! The shipper to one node of a peer region: tails the logs, sends batches, moves watermarks on durable
-//! acknowledgement. Every node of a peer region has one. Heartbeats go to all of them; commits go from the node that leads a
-//! partition here to the one that leads it there, as that one's heartbeats tell (decision 0018). While none is known to, they
-//! stay in the log. A region of one node leads everything.
+//! Log shipping, with one shipper per remote node. A shipper tails the logs, sends batches and
+//! advances watermarks on durable acknowledgment.
 //!
-//! Remote trouble never blocks local writes: all that a partition does for a shipper is to announce that its log has
-//! grown.
+//! Heartbeats go to every remote node. Commits go from a partition's local leader to its remote
+//! leader, as identified by that node's heartbeats (decision 0018). They stay in the log while no
+//! remote leader is known. In a single-node region, the node leads every partition.
+//!
+//! Remote failures never block local writes, because a partition only notifies shippers that its
+//! log has grown.
 
 mod actor;
 mod connection;
@@ -21,5 +23,5 @@ pub use handle::ShipperHandle;
 pub(crate) use message::{Connected, ShipperMessage};
 pub(super) use streams::{carry, open_lanes};
 
-/// Pause before a partition is sent again that the peer has refused, or that cannot be read.
+/// Delay before retrying a partition that the peer rejected or whose log could not be read.
 const RETRY: Duration = Duration::from_secs(1);

@@ -1,4 +1,4 @@
-//! Shipping: when a batch is due, which one, and what the peer says to it.
+//! Schedules and sends batches and heartbeats, and handles the peer's receipts.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -20,13 +20,16 @@ use crate::replication::shipper::{RETRY, ShipperMessage};
 use crate::replication::{leading, shipping};
 use crate::wire::messages::{Heartbeat, Message, PartitionVector, Ping, Rewind, RewindReason};
 
-/// Batches that one message sets in motion, so that the actor never works on one for long.
+/// Maximum number of batches shipped per actor message, which keeps the actor responsive.
 const BATCHES_PER_TURN_MAX: usize = 8;
-/// Bytes of commits that are compressed without a hand-over to another thread: at the default level a tenth of a millisecond's work.
+/// Largest batch compressed inline instead of on another thread. Takes about 0.1 ms at the default
+/// level.
 const BYTES_AT_ONCE_MAX: usize = 32 * 1024;
-/// How long a promise waits for others, so that a busy region makes a hundred in a second and not thousands.
+/// Delay for coalescing closed timestamp updates, so that a busy region sends about 100 per second
+/// instead of thousands.
 const PROMISE_DELAY: Duration = Duration::from_millis(10);
-/// Each so many heartbeats tell all vectors instead of those that have changed, so that whatever was missed heals.
+/// Interval, in heartbeats, at which all version vectors are sent instead of only the changed ones.
+/// This repairs any missed update.
 const HEARTBEATS_PER_FULL: u32 = 25;
 
 impl Shipper {
@@ -38,7 +41,7 @@ impl Shipper {
             return Ok(());
         }
         let waiting = shipping::changes_waiting(&self.context, &self.outbox);
-        // What has come since goes with the turn that is on its way, unless it fills a batch.
+        // New changes wait for the scheduled turn unless they fill a batch.
         if waiting == 0 || (self.is_turn_scheduled && !self.pace.is_full(waiting)) {
             return Ok(());
         }
@@ -53,7 +56,7 @@ impl Shipper {
         Ok(())
     }
 
-    /// Ships what waits for the next lane that has something.
+    /// Ships one batch from the next lane with pending commits.
     pub(super) async fn pump_lane(&mut self, myself: &ActorRef<ShipperMessage>) -> Result<(), EndedEarly> {
         self.is_turn_scheduled = false;
         let shipped = self.ship_one().await?;
@@ -62,17 +65,18 @@ impl Shipper {
                 self.finish_pump(myself);
                 self.ship_when_due(myself).await?;
             }
-            // What waits is held back: something else will set it in motion.
+            // Any pending commits are on hold until another event releases them.
             Shipped::NothingDue => self.finish_pump(myself),
             Shipped::NoRoom => self.schedule_pump(myself, self.context.replication.batch_delay),
         }
         Ok(())
     }
 
-    /// Clients that carry tokens wait in other regions, and in other partitions there, until they hear that nothing
-    /// earlier is still to come: not for the next regular heartbeat.
+    /// Schedules an early heartbeat if the closed timestamp has advanced. Clients with session
+    /// tokens wait for it in other regions, even in unrelated partitions, and should not have to
+    /// wait for the next periodic heartbeat.
     pub(super) fn promise_soon(&mut self, myself: &ActorRef<ShipperMessage>) {
-        // What this node may promise: among several it waits for the others.
+        // In a multi-node region, the closed timestamp advances only once a quorum has stored it.
         let wanted = self.context.partitions.own_through();
         let is_new = self.context.groups.promise(wanted).through > self.promised;
         if is_new && self.session.is_some() && !self.is_promise_due {
@@ -83,7 +87,8 @@ impl Shipper {
 
     fn schedule_pump(&mut self, myself: &ActorRef<ShipperMessage>, delay: Duration) {
         let due = self.context.clock.tick().plus(delay);
-        // `<`: one that is as early is enough. A later one that was scheduled stays, and finds nothing to do.
+        // Schedule only if this is earlier than the pending pump. The later pump still fires, which
+        // is harmless.
         if self.pump_due.is_none_or(|earliest| due < earliest) {
             self.pump_due = Some(due);
             drop(myself.send_after(delay, || ShipperMessage::Pump));
@@ -99,7 +104,8 @@ impl Shipper {
                     self.finish_pump(myself);
                     return Ok(());
                 }
-                // An acknowledgement makes room, or the lane does; the delay is for the latter.
+                // Capacity is freed by an acknowledgment or by the lane draining. The timer covers
+                // the second case.
                 Shipped::NoRoom => {
                     self.schedule_pump(myself, self.context.replication.batch_delay);
                     return Ok(());
@@ -112,7 +118,7 @@ impl Shipper {
 
     fn finish_pump(&mut self, myself: &ActorRef<ShipperMessage>) {
         if self.session.is_none() {
-            return; // What the peer needs is known once it has said what it has.
+            return; // The peer's state is unknown until it connects.
         }
         let mut earliest: Option<Tick> = None;
         for hold in self.outbox.holds() {
@@ -127,14 +133,15 @@ impl Shipper {
         }
     }
 
-    /// Whether the log lacks what the peer needs. Without a connection that is not known: the peer says what it has when the next
-    /// one is made. What this node's log has forgotten of what the peer never acknowledged is for `retention` to show.
+    /// Publishes whether the log is missing commits that the peer needs. Cleared while
+    /// disconnected, because the peer reports its state on reconnect. `retention` separately
+    /// reports the truncation of unacknowledged commits.
     pub(super) fn show_resync(&self) {
         let lacks = self.outbox.holds().any(|hold| *hold == Hold::Resync);
         self.link.set_needs_resync(self.session.is_some() && lacks);
     }
 
-    /// Ships one batch of the first lane that has something due, beginning after the one served last.
+    /// Ships one batch from the next lane, in round-robin order, that has commits ready.
     async fn ship_one(&mut self) -> Result<Shipped, EndedEarly> {
         let Some(session) = &self.session else {
             return Ok(Shipped::NothingDue);
@@ -160,7 +167,7 @@ impl Shipper {
         Ok(outcome)
     }
 
-    /// Ships one batch of a lane.
+    /// Ships one batch on `lane`.
     async fn ship_lane(&mut self, lane: u16) -> Result<Shipped, EndedEarly> {
         let now = self.context.clock.tick();
         let Some(session) = &self.session else {
@@ -192,11 +199,12 @@ impl Shipper {
         let is_large = collected.bytes > BYTES_AT_ONCE_MAX;
         let (plain_bytes, frame) = self.context.blocking.run_behind_if(is_large, pack).await?;
         self.next_turn = (turn + 1) % count;
-        // Capacity was there; an error means that the lane is gone, and `Disconnected` is on its way.
+        // Capacity was checked above, so a send error means that the lane closed and `Disconnected`
+        // will follow.
         let bytes = frame.len() as u64;
         let plain_bytes = plain_bytes.map_or(bytes, u64::from);
         self.link.shipped().note(collected.changes, plain_bytes, bytes);
-        // Only where there is room for both.
+        // Send the traces only if the batch still fits after them.
         if sender.capacity() > 1 && !collected.traced.is_empty() {
             let _ = sender.try_send(Message::Traced(collected.traced).encode());
         }
@@ -213,10 +221,11 @@ impl Shipper {
         }
     }
 
-    /// What the peer has said that it has of a partition, as far as that can be true. Only who leads knows for sure how much this region has
-    /// made.
+    /// Publishes the peer's watermark for a partition, unless it claims more changes than this
+    /// region has written. Only the leader can check that reliably.
     pub(super) fn show_watermark(&mut self, partition: PartitionId) {
-        // Before the incarnation is confirmed, the peer may be reporting changes lost in a rollback.
+        // Before the incarnation is confirmed, the peer may be reporting changes lost in a
+        // rollback.
         let is_confirmed = self.context.name.is_confirmed();
         let replica = self.context.replica(partition);
         if is_confirmed
@@ -232,7 +241,8 @@ impl Shipper {
             .set_watermark(partition, self.outbox.watermark(partition));
     }
 
-    /// A heartbeat of the peer: what it has applied, and that it has told anew what it leads.
+    /// Handles a peer heartbeat, which updates the peer's applied version vectors and reconfirms
+    /// its leadership.
     pub(super) async fn handle_heartbeat(
         &mut self,
         myself: &ActorRef<ShipperMessage>,
@@ -251,7 +261,8 @@ impl Shipper {
         vectors: &[PartitionVector],
     ) -> Result<(), EndedEarly> {
         self.note_vectors(vectors);
-        // It may have got elsewhere all that it needed, and then there is nothing to ship that would look.
+        // The peer may have caught up from another source, in which case no pump would run to clear
+        // the flag.
         self.show_resync();
         self.context.acknowledged.notify_waiters();
         self.ship_when_due(myself).await
@@ -309,9 +320,10 @@ impl Shipper {
 
     pub(super) fn heartbeat(&mut self) {
         let Some(session) = &mut self.session else { return };
-        // Before everything else: at this moment of the peer's, whatever this region had acknowledged is in what follows.
+        // Read the ping first, so that the heartbeat covers everything this region had acknowledged
+        // when the peer sent it.
         let heard = self.link.heard_ping();
-        // Before the partitions are looked at: what takes a stamp after the look gets a greater one.
+        // Read this before the partitions, so that any timestamp issued afterward is greater.
         let mut through = self.context.partitions.own_through();
         if mutation::is_on(Mutation::PromiseTooMuch) {
             let now = self.context.clock.now();
@@ -329,7 +341,8 @@ impl Shipper {
         for partition in self.context.identity.partitions.ids() {
             let told = &session.told[usize::from(partition.0)];
             self.context.partitions.read(partition, |view| {
-                // A copy that was given up takes nothing back that was told.
+                // A dropped replica has an empty version vector, which must not retract an earlier
+                // report.
                 if !view.vector.is_empty() && (view.vector != *told || tells_all) {
                     vectors.push((partition, view.vector.clone()));
                     sums.push((partition, view.digest_root.short()));
@@ -360,14 +373,15 @@ impl Shipper {
                 .filter(|_| self.context.groups.is_alone()),
         };
         let frame = Message::Heartbeat(heartbeat).encode();
-        // A full queue means that earlier heartbeats are still on their way: the next one tells it all.
+        // If the queue is full, earlier heartbeats are still pending, and the next heartbeat will
+        // include these updates.
         if session.control.try_send(frame).is_ok() {
             self.promised = through;
             session.told_leads = Some(leads);
             for (partition, vector) in vectors {
                 session.told[usize::from(partition.0)] = vector;
             }
-            // Right behind the vectors that they belong to.
+            // Digests must directly follow their version vectors.
             if tells_all {
                 let _ = session.control.try_send(Message::Digests { sums }.encode());
             }

@@ -1,4 +1,4 @@
-//! Which partitions are shipped to the node: those that this node leads here and that one there.
+//! Selects the partitions to ship to a peer. Both nodes must lead the partition in their regions.
 
 use ractor::ActorRef;
 
@@ -7,7 +7,8 @@ use crate::replication::shipper::ShipperMessage;
 use crate::replication::shipper::actor::Shipper;
 
 impl Shipper {
-    /// Leadership has moved, here or there, or may have: what is new is shipped from what the peer says that it has.
+    /// Recomputes routing after a possible leadership change in either region. Newly routed
+    /// partitions resume from the peer's reported version vector.
     pub(super) async fn route(&mut self, myself: &ActorRef<ShipperMessage>) -> Result<(), EndedEarly> {
         self.led = self.context.groups.led();
         let is_alone = self.context.groups.is_alone();
@@ -18,7 +19,7 @@ impl Shipper {
         let mut led_there = led_there.into_iter().peekable();
         let mut is_new = false;
         for partition in ids {
-            // Both go up.
+            // Both iterators are in ascending order.
             let is_led_there = led_there.next_if_eq(&partition).is_some();
             let is_led_here = is_alone || self.led.contains_key(&partition);
             if self.outbox.route(partition, is_led_here && is_led_there) {
@@ -32,8 +33,9 @@ impl Shipper {
         Ok(())
     }
 
-    /// Nobody tells shippers of elections: they look when a log has grown, as it does when a leader begins, and with each
-    /// heartbeat.
+    /// Updates routing if local leadership has changed. Shippers are not notified of elections, so
+    /// this runs on every heartbeat and whenever a log grows, which includes the start of a new
+    /// leadership.
     pub(super) async fn look_at_own_leadership(
         &mut self,
         myself: &ActorRef<ShipperMessage>,

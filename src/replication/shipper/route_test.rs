@@ -1,4 +1,5 @@
-//! To whom commits go as leadership moves here and there, and what heartbeats tell of it.
+//! Tests for commit routing and heartbeat contents as leadership moves in the local and remote
+//! regions.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -19,7 +20,7 @@ use crate::replication::shipper::{Connected, ShipperActor, ShipperArguments};
 use crate::wire::messages::{Heartbeat, Message, PartitionVector, Rewind, RewindReason};
 use crate::wire::{batch, values};
 
-/// A shipper, and what it sends to its node.
+/// A shipper and the channels that capture its outgoing frames.
 struct Shipping {
     actor: ActorRef<ShipperMessage>,
     region: Arc<PeerRegion>,
@@ -28,14 +29,14 @@ struct Shipping {
     lane: mpsc::Receiver<Bytes>,
 }
 
-/// The next message, if one comes soon.
+/// Receives the next message, or `None` if none arrives within 100 ms.
 async fn next(frames: &mut mpsc::Receiver<Bytes>) -> Option<Message> {
     let received = tokio::time::timeout(Duration::from_millis(100), frames.recv());
     Some(Message::decode(&received.await.ok()??).unwrap())
 }
 
 impl Shipping {
-    /// A shipper whose node has told what it has.
+    /// Starts a shipper that is connected to a peer with the given version vectors.
     async fn start(node: &TestNode, name: &'static str, vectors: Vec<PartitionVector>) -> Self {
         let peer = node.peer(name);
         let arguments = ShipperArguments {
@@ -66,13 +67,13 @@ impl Shipping {
         self.actor.cast(message).unwrap();
     }
 
-    /// Its node has told what it leads.
+    /// Sets the partitions that the peer leads.
     fn leads(&self, terms: &[(PartitionId, u64)]) {
         let link = self.region.link(&self.name.parse().unwrap()).unwrap();
         link.set_leads(Arc::new(leads(terms)));
     }
 
-    /// The seqs that come on the lane.
+    /// Drains the lane and returns the shipped sequence numbers.
     async fn shipped(&mut self) -> Vec<(PartitionId, Seq)> {
         let mut seqs = Vec::new();
         while let Some(message) = next(&mut self.lane).await {
@@ -81,7 +82,7 @@ impl Shipping {
         seqs
     }
 
-    /// The seqs that are there before any timer has run out.
+    /// Returns the sequence numbers shipped before any timer fires.
     async fn shipped_at_once(&mut self) -> Vec<(PartitionId, Seq)> {
         run_all_tasks().await;
         let frames = std::iter::from_fn(|| self.lane.try_recv().ok());
@@ -90,7 +91,8 @@ impl Shipping {
             .collect()
     }
 
-    /// The leads, the promise and the partitions without one of the next heartbeat.
+    /// Returns the next heartbeat's leadership, closed timestamp, and the partitions excluded from
+    /// that timestamp.
     async fn heartbeat(&mut self) -> Option<(Option<Leads>, Hlc, Vec<PartitionId>)> {
         match next(&mut self.control).await? {
             Message::Heartbeat(Heartbeat {
@@ -143,7 +145,7 @@ async fn commits_go_from_the_leader_here_to_the_leader_there() {
         "a leader also ships its predecessor's commits"
     );
     assert_eq!(second.shipped().await, []);
-    // The first one has applied two of them in its region, and acknowledged nothing when it was deposed.
+    // eu-1 applied two commits in its region but was deposed before acknowledging them.
     second.tell(ShipperMessage::PeerAdvanced(vec![(P, vector(&[dot("us", 2)]))]));
     second.leads(&[(P, 2)]);
     moved(&first, &second);
@@ -168,7 +170,7 @@ async fn a_change_waits_for_no_others_when_none_was_shipped_just_before() {
     let mut link = Shipping::start(&node, "eu-1", Vec::new()).await;
     node.write(P, own(1..=1));
     assert_eq!(link.shipped_at_once().await, of_p(1..=1));
-    // Over a distance nothing is acknowledged yet.
+    // On a high-latency link, the first commit is still unacknowledged.
     node.clock.set_ms(10);
     node.write(P, own(2..=2));
     assert_eq!(link.shipped_at_once().await, of_p(2..=2));
@@ -236,7 +238,7 @@ async fn a_new_leader_asks_before_it_takes_a_log_that_was_cut_by_its_predecessor
     link.tell(ShipperMessage::LeadersChanged);
     node.write(P, own(1..=4));
     assert_eq!(link.shipped().await, [], "this node is not the leader");
-    // Only that one has heard so far that the peer has three of them.
+    // Only the previous leader has received the peer's acknowledgment of three commits.
     node.cut_log(P, LogIndex(4), vector(&[dot("us", 3)]));
     node.lead(P, 2, 0);
     link.tell(ShipperMessage::LeadersChanged);
@@ -291,7 +293,7 @@ async fn a_node_that_refuses_what_it_does_not_lead_is_sent_it_when_it_tells_agai
     link.tell(refusal());
     node.write(P, own(2..=2));
     assert_eq!(link.shipped().await, []);
-    // Its heartbeat was on the way when it refused, or it leads again.
+    // Either this heartbeat was in flight during the rejection, or the peer is the leader again.
     link.tell(ShipperMessage::PeerAdvanced(Vec::new()));
     assert_eq!(link.shipped().await, of_p(1..=2));
     link.tell(refusal());

@@ -1,4 +1,5 @@
-//! The streams of one connection: frames out of channels, receipts in as messages.
+//! Drives a shipper's streams: sends frames from its channels and delivers receipts as actor
+//! messages.
 
 use std::convert::Infallible;
 
@@ -15,10 +16,11 @@ use crate::ports::link::{Connection, FrameReceiver, Stream};
 use crate::replication::shipper::{Connected, ShipperHandle, ShipperMessage};
 use crate::wire::messages::Message;
 
-/// Frames that wait for a stream; the outbox bounds their bytes.
+/// Maximum number of queued frames per stream. The outbox limits their total size.
 const FRAMES_MAX: usize = 64;
 
-/// Opens the streams for batches, on a connection that nobody else uses yet: requests may take all that it has.
+/// Opens the lane streams. Call this before sharing the connection, because requests could exhaust
+/// its stream limit.
 pub(in crate::replication) async fn open_lanes(
     connection: &dyn Connection,
     count: u8,
@@ -30,7 +32,7 @@ pub(in crate::replication) async fn open_lanes(
     Ok(lanes)
 }
 
-/// Ships over the streams of a connection until one fails. The node says first what it has.
+/// Waits for the peer's initial version vectors, then drives all streams until one fails.
 pub(in crate::replication) async fn carry(
     shipper: &ShipperHandle,
     mut control: Stream,
@@ -68,7 +70,7 @@ async fn run(
         while let Some(frame) = frames.recv().await {
             sender.send(frame).await?;
         }
-        // The shipper has ended.
+        // The shipper has stopped.
         Err(ConnectionError::Stopping)
     };
     tokio::select! {

@@ -1,4 +1,4 @@
-//! Reads the segments of a stopped node, and holds them against their index.
+//! Offline check of a node's segments against their index.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
@@ -14,10 +14,11 @@ use crate::ports::chunks::ChunkError;
 use crate::ports::store::{Store, StoreError};
 use crate::wire::chunks::SegmentNumber;
 
-/// Reads all chunks of a data folder, and lets `visit` see each: when it was put the last time, and its bytes. Gives what is counted wrong.
+/// Reads every chunk in a data directory and passes its last put time and data to `visit`. Returns
+/// a description of each segment whose usage counters are wrong.
 ///
 /// # Errors
-/// When the folder cannot be read, or its index cannot be completed after a crash; and those of `visit`.
+/// Fails if the directory cannot be read, index recovery fails or `visit` fails.
 pub(in crate::storage) fn check_chunks(
     data: &Path,
     store: Arc<dyn Store>,
@@ -25,7 +26,7 @@ pub(in crate::storage) fn check_chunks(
 ) -> Result<Vec<String>, StoreError> {
     let folder = data.join(FOLDER);
     let reader = Reader::new(&folder, recovery::open(&folder, store)?.index);
-    // Chunks and their bytes, by segment.
+    // Chunk count and total bytes per segment.
     let mut found: BTreeMap<SegmentNumber, (u64, u64)> = BTreeMap::new();
     let mut after = None;
     loop {

@@ -1,4 +1,4 @@
-//! Tests of chunks in segment files: crashes at every place, damage, full disks, room that is given back.
+//! Tests for the segment file chunk store: crash recovery, corruption, full disks and compaction.
 
 use std::fs;
 use std::path::PathBuf;
@@ -16,7 +16,7 @@ use crate::storage::{MemoryStore, RocksStore};
 use crate::wire::chunks::{RecordHeader, SegmentNumber};
 use crate::wire::keys::chunks as keys;
 
-/// Few chunks fill a segment.
+/// Small enough that a few chunks fill a segment.
 const SEGMENT_BYTES: u64 = 10_000;
 
 fn open(data: &Path, store: &MemoryStore) -> FileChunks {
@@ -33,7 +33,7 @@ fn file_of(data: &Path, segment: SegmentNumber) -> PathBuf {
     segment::path(&data.join(FOLDER), segment)
 }
 
-/// What is damaged or counted wrong.
+/// Checks the chunk store and returns all corruption and accounting errors.
 fn findings(data: &Path, store: &MemoryStore) -> Vec<String> {
     let mut findings = Vec::new();
     let miscounted = check_chunks(data, Arc::new(store.clone()), |_, _, read| {
@@ -79,7 +79,7 @@ impl Lab for FileLab {
         &self.clock
     }
 
-    /// The index loses all that was not synced.
+    /// Reopens the store, discarding all unsynced index writes.
     fn reopen(&mut self) {
         let chunks = self.chunks.take().and_then(Arc::into_inner);
         drop(chunks.expect("the store has no other references"));
@@ -129,7 +129,7 @@ async fn a_file_that_ends_anywhere_has_all_chunks_before_that() {
     let written = fs::read(file_of(data.path(), SegmentNumber(1))).unwrap();
     assert_eq!(written.len(), ends[2].1);
     for len in 0..=written.len() {
-        // The index is lost, too: it is made of what is in the file.
+        // The index is lost too, so it is rebuilt from the file.
         let (data, store) = (tempfile::tempdir().unwrap(), MemoryStore::new());
         fs::create_dir(data.path().join(FOLDER)).unwrap();
         fs::write(file_of(data.path(), SegmentNumber(1)), &written[..len]).unwrap();
@@ -137,7 +137,7 @@ async fn a_file_that_ends_anywhere_has_all_chunks_before_that() {
         let expected: Vec<bool> = ends.iter().map(|(_, end)| *end <= len).collect();
         let ids: Vec<ChunkId> = ends.iter().map(|(id, _)| *id).collect();
         assert_eq!(chunks.has(&ids).await.unwrap(), expected, "{len} bytes");
-        // What comes next takes the place of what was cut off.
+        // The next chunk overwrites the truncated record.
         let next = chunks.put(bytes_of(3, 30).into()).await.unwrap();
         drop(chunks);
         store.crash(0);
@@ -149,7 +149,8 @@ async fn a_file_that_ends_anywhere_has_all_chunks_before_that() {
     }
 }
 
-/// Puts, removes and moves chunks until one of these fails. `expected` are those that must be there then.
+/// Puts, removes and compacts chunks, stopping at the first error. Tracks the chunks that must
+/// survive in `expected`.
 async fn live(chunks: &FileChunks, expected: &mut BTreeMap<ChunkId, Bytes>) -> Result<(), ChunkError> {
     for round in 0..2 {
         let all: Vec<Bytes> = (0..8).map(|number| bytes_of(round * 4 + number, 3000)).collect();
@@ -253,7 +254,7 @@ async fn segments_with_lost_chunks_keep_no_others_from_giving_back_room() {
     let lab = FileLab::new();
     let (chunks, lost) = (lab.chunks(), limits::CHUNK_COMPACTION_SEGMENTS_MAX);
     let mut ids = Vec::new();
-    // Four fill a segment.
+    // Four chunks fill a segment.
     for number in 0..4 * (u32::try_from(lost).unwrap() + 3) {
         ids.push(chunks.put(bytes_of(number, 3000).into()).await.unwrap());
     }
@@ -283,7 +284,7 @@ async fn a_segment_that_is_missing_is_told_and_its_chunks_can_be_put_again() {
                 .contains("0000000001.segment, byte 5: the file is missing"),
             "{error}"
         );
-        // Opened without it, once with an index that was synced.
+        // Sync the index, then reopen without the segment file.
         lab.store.write(&[WriteSet::new()], Durability::Synced).unwrap();
         lab.reopen();
     }
@@ -308,7 +309,7 @@ async fn what_is_damaged_or_counted_wrong_is_named() {
     );
 }
 
-/// The store refuses what needs more than the reserve leaves, and takes what may use half of it.
+/// New chunks may not use the disk reserve, but removal and compaction may use half of it.
 #[tokio::test]
 async fn a_full_disk_refuses_new_chunks_and_lets_others_be_removed_and_moved() {
     let data = tempfile::tempdir().unwrap();

@@ -1,4 +1,5 @@
-//! What every [`ChunkStore`] must do: one suite that segment files and the in-memory store both pass.
+//! Conformance suite for [`ChunkStore`], run against both the segment file store and the in-memory
+//! store.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -16,7 +17,7 @@ use crate::model::tick::Tick;
 use crate::ports::chunks::{ChunkError, ChunkStore, IsUsed};
 use crate::ports::clock::Clock;
 
-/// A clock that moves when it is told to.
+/// A manually advanced clock.
 #[derive(Default)]
 pub(in crate::storage) struct SetClock(AtomicU64);
 
@@ -37,17 +38,17 @@ impl Clock for SetClock {
     }
 }
 
-/// A store under test that can be killed and opened again.
+/// A chunk store under test that can be crashed and reopened.
 pub(super) trait Lab {
     fn chunks(&self) -> Arc<dyn ChunkStore>;
     fn clock(&self) -> &SetClock;
-    /// Nobody else may have the store any more.
+    /// Crashes and reopens the store. All other references to the store must be dropped first.
     fn reopen(&mut self);
-    /// Spoils the bytes of a chunk.
+    /// Corrupts a chunk's stored bytes.
     fn damage(&self, id: &ChunkId);
 }
 
-/// Runs the suite, each check on a store of its own.
+/// Runs each check against a fresh store.
 pub(super) async fn check(new_lab: impl Fn() -> Box<dyn Lab>) {
     what_was_put_is_got(new_lab().as_mut()).await;
     a_chunk_that_is_put_again_is_there_once_and_counts_as_put_now(new_lab().as_mut()).await;
@@ -109,7 +110,7 @@ async fn a_chunk_that_is_put_again_is_there_once_and_counts_as_put_now(lab: &mut
     }
     assert_eq!(chunks.usage().chunks, 1);
     drop(chunks);
-    // Also where the index is lost that says so.
+    // The refreshed put time must survive the loss of unsynced index writes.
     lab.reopen();
     let chunks = lab.chunks();
     assert_eq!(chunks.usage().chunks, 1);
@@ -209,29 +210,29 @@ async fn damage_is_found_and_repaired_by_another_put(lab: &mut dyn Lab) {
     }
 }
 
-/// Clients that refer to a few chunks for a moment each, while garbage is collected.
+/// Shared state for clients that briefly reference chunks while garbage collection runs.
 struct Race {
     chunks: Arc<dyn ChunkStore>,
-    /// How often something refers to a chunk, as rows do.
+    /// Reference count per chunk, standing in for references from rows.
     references: Mutex<BTreeMap<ChunkId, usize>>,
     removed: AtomicU64,
     is_over: AtomicBool,
 }
 
-/// So many chunks are referred to.
+/// Number of distinct chunks that the clients reference.
 const RACE_CHUNKS: u32 = 11;
-/// Ends when so many were removed, or never will be.
+/// Number of removals after which the race ends, unless the round limit is reached first.
 const RACE_REMOVALS: u64 = 100;
 const RACE_ROUNDS_MAX: u32 = 100_000;
 
 impl Race {
-    /// Refers to one chunk after the other, as the port asks for it.
+    /// References one chunk at a time, following the port's pinning protocol.
     async fn refer(self: Arc<Self>, client: u32) {
         for round in 0..RACE_ROUNDS_MAX {
             let bytes = bytes_of((client * 3 + round) % RACE_CHUNKS, 200);
             let id = ChunkId::of(&bytes);
             let pin = self.chunks.pin(id);
-            // Who finds it there may rely on that.
+            // A pinned chunk that is present is guaranteed to stay present.
             if round % 3 == 0 || self.chunks.has(&[id]).await.unwrap() == [false] {
                 assert_eq!(self.chunks.put(bytes.clone().into()).await.unwrap(), id);
             }

@@ -1,8 +1,9 @@
-//! The index: where each chunk is, and how much of each segment is in use, as rows of the store.
+//! Index of chunk locations and segment usage, kept in the store.
 //!
-//! It follows the segments. A write set holds the places of some chunks and up to where the index then has what is in the newest segment; it is
-//! not synced. What a crash takes of such sets is their end, so the index is then as it was at some moment, and says from where the segment has to
-//! be read to complete it (`recovery.rs`). Only the thread that writes chunks changes it.
+//! The index is updated after the segments, without an fsync. Each write set contains chunk
+//! locations and the offset up to which the newest segment is indexed. A crash loses only a suffix
+//! of these sets, leaving a consistent earlier index and the offset from which to replay the
+//! segment (`recovery.rs`). Only the writer thread modifies the index.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::ControlFlow;
@@ -26,12 +27,12 @@ use crate::wire::keys::row::KeyRange;
 pub(super) struct Index {
     folder: PathBuf,
     store: Arc<dyn Store>,
-    /// As the store has them.
+    /// In-memory copy of the stored segment usage.
     segments: Mutex<BTreeMap<SegmentNumber, SegmentUse>>,
 }
 
 impl Index {
-    /// That of the segments in a folder.
+    /// Loads the index for the segments in a directory.
     pub(super) fn load(folder: &Path, store: Arc<dyn Store>) -> Result<Self, StoreError> {
         let index = Self {
             folder: folder.to_owned(),
@@ -42,7 +43,8 @@ impl Index {
         Ok(index)
     }
 
-    /// Reads the use of the segments again: of a write that has failed nobody knows whether it was made.
+    /// Reloads segment usage from the store, which is necessary after a write with an unknown
+    /// outcome.
     pub(super) fn reload(&self) -> Result<(), StoreError> {
         let mut segments = BTreeMap::new();
         for (key, value) in self.read(&keys::segments(), usize::MAX)? {
@@ -57,13 +59,14 @@ impl Index {
         self.store.as_ref()
     }
 
-    /// What it knows of the segments.
+    /// Returns the usage of every indexed segment.
     pub(super) fn segments(&self) -> BTreeMap<SegmentNumber, SegmentUse> {
         self.segments.lock().clone()
     }
 
-    /// Segments of which chunks take less than half: first those in which they have the fewest bytes. Those with damaged chunks, which cannot be
-    /// moved, come last. Not the newest one, which grows.
+    /// Returns compaction candidates: segments that are less than half live, ordered by live bytes.
+    /// Segments with corrupt chunks, which cannot be moved, come last. Excludes the newest segment,
+    /// which is still growing.
     pub(super) fn mostly_unused(&self, damaged: &BTreeSet<SegmentNumber>) -> Vec<SegmentNumber> {
         let mut segments = self.segments();
         segments.pop_last();
@@ -74,7 +77,7 @@ impl Index {
         let mut moves = 0;
         unused.retain(|(_, used)| {
             moves += used.chunks;
-            // `==`: one goes, however many it has.
+            // Always allow the first segment, regardless of its chunk count.
             moves == used.chunks || moves <= limits::CHUNK_COMPACTION_MOVES_MAX
         });
         unused.into_iter().map(|(number, _)| number).collect()
@@ -93,7 +96,7 @@ impl Index {
         value.map_or(Ok(0), |value| self.decoded(decode_owner_bytes(&value)))
     }
 
-    /// The next chunks behind `after`: [`limits::CHUNK_PAGE_MAX`] of them, or all that are left.
+    /// Returns up to [`limits::CHUNK_PAGE_MAX`] chunks following `after`.
     pub(super) fn page(&self, after: Option<&ChunkId>) -> Result<Vec<(ChunkId, ChunkPlace)>, StoreError> {
         let entries = self.read(&keys::chunks_after(after), limits::CHUNK_PAGE_MAX)?;
         let decode = |(key, value): (Bytes, Bytes)| -> Result<(ChunkId, ChunkPlace), StoreError> {
@@ -112,7 +115,8 @@ impl Index {
         }
     }
 
-    /// Forgets a segment that has no chunks any more. Synced, with all that was written before: its file goes next.
+    /// Removes an empty segment from the index. Syncs this and all earlier writes, because the file
+    /// is deleted next.
     pub(super) fn forget(&self, number: SegmentNumber) -> Result<(), StoreError> {
         let mut set = WriteSet::new();
         set.delete(Family::Chunks, &keys::segment(number));
@@ -144,7 +148,7 @@ impl Index {
     }
 }
 
-/// Changes that take effect together.
+/// An atomic batch of index updates.
 pub(super) struct Changes<'a> {
     index: &'a Index,
     places: BTreeMap<ChunkId, Option<ChunkPlace>>,
@@ -154,7 +158,7 @@ pub(super) struct Changes<'a> {
 }
 
 impl Changes<'_> {
-    /// Where a chunk is with these changes.
+    /// Returns a chunk's location, including the updates in this batch.
     pub(super) fn place(&self, id: &ChunkId) -> Result<Option<ChunkPlace>, StoreError> {
         match self.places.get(id) {
             Some(place) => Ok(*place),
@@ -162,7 +166,7 @@ impl Changes<'_> {
         }
     }
 
-    /// Takes in a record of a segment, and that it has all before it.
+    /// Indexes a record and advances the segment's indexed offset past it.
     pub(super) fn add(
         &mut self,
         segment: SegmentNumber,
@@ -178,14 +182,14 @@ impl Changes<'_> {
                 len,
                 put_at,
             }),
-            // If it is gone by now, it stays so.
+            // A timestamp-only record does not resurrect a removed chunk.
             None => before.map(|before| ChunkPlace { put_at, ..before }),
         };
         self.move_chunk(record.id, before, place);
         Ok(())
     }
 
-    /// Removes the chunk at a place.
+    /// Removes the chunk stored at `place`.
     pub(super) fn remove(&mut self, id: ChunkId, place: ChunkPlace) {
         self.move_chunk(id, Some(place), None);
     }
@@ -206,7 +210,7 @@ impl Changes<'_> {
         self.places.insert(id, after);
     }
 
-    /// The use of a segment with these changes.
+    /// Returns a segment's usage, including the updates in this batch.
     pub(super) fn segment(&mut self, number: SegmentNumber) -> &mut SegmentUse {
         let index = self.index;
         self.segments

@@ -1,5 +1,5 @@
-//! Chunks in memory, for simulation and for tests of what sits on the port. What was put survives every crash: the port promises no less, and
-//! nothing else shows from outside.
+//! In-memory chunk store for simulation and for testing users of the port. Every completed put
+//! survives a crash, which is the only crash behavior observable through the port.
 
 use std::collections::BTreeMap;
 use std::ops::Bound;
@@ -23,7 +23,7 @@ use crate::ports::store::StoreError;
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Damage {
     None,
-    /// Nobody has read it since.
+    /// Corrupt, but not yet detected by a read.
     Unknown,
     Known,
 }
@@ -60,23 +60,23 @@ impl State {
     }
 }
 
-/// What a disk has; it outlives the stores that are opened on it.
+/// Simulated disk contents, which outlive the stores opened on them.
 #[derive(Default)]
 pub struct ChunkMemory(Mutex<State>);
 
 impl ChunkMemory {
-    /// While set, no chunk can be put.
+    /// Simulates a full disk, on which all puts fail.
     pub fn set_full(&self, is_full: bool) {
         self.0.lock().is_full = is_full;
     }
 
-    /// The chunks that are there, in order.
+    /// Returns the IDs of all stored chunks in ascending order.
     #[must_use]
     pub fn ids(&self) -> Vec<ChunkId> {
         self.0.lock().chunks.keys().copied().collect()
     }
 
-    /// A fault spoils a chunk, if it is there.
+    /// Injects corruption into a chunk, if it exists.
     pub fn damage(&self, id: &ChunkId) {
         if let Some(stored) = self.0.lock().chunks.get_mut(id) {
             stored.damage = Damage::Unknown;
@@ -84,7 +84,7 @@ impl ChunkMemory {
     }
 }
 
-/// Chunks without a disk.
+/// In-memory chunk store.
 pub struct MemoryChunks {
     memory: Arc<ChunkMemory>,
     pins: Arc<ChunkPins>,
@@ -92,7 +92,7 @@ pub struct MemoryChunks {
 }
 
 impl MemoryChunks {
-    /// Opens what is there.
+    /// Opens a store over the existing contents of `memory`.
     #[must_use]
     pub fn open(memory: Arc<ChunkMemory>, clock: Arc<dyn Clock>) -> Self {
         Self {
@@ -106,7 +106,7 @@ impl MemoryChunks {
 #[async_trait]
 impl ChunkStore for MemoryChunks {
     async fn put(&self, chunk: Chunk) -> Result<ChunkId, ChunkError> {
-        // As a disk does, it lets others have their turn.
+        // Yield, as real disk I/O would.
         tokio::task::yield_now().await;
         let (id, bytes) = (chunk.id(), chunk.bytes().clone());
         let mut state = self.memory.0.lock();
@@ -147,7 +147,7 @@ impl ChunkStore for MemoryChunks {
     }
 
     fn pin(&self, id: ChunkId) -> ChunkPin {
-        // Not in the middle of a removal.
+        // Take the lock so that pinning cannot interleave with a removal.
         let _state = self.memory.0.lock();
         self.pins.pin(id)
     }
@@ -205,7 +205,6 @@ impl ChunkStore for MemoryChunks {
             }
             next = Some(id);
             bytes += len;
-            // `>=`: nothing is left of them.
             if bytes >= bytes_max {
                 break;
             }

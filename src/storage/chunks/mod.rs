@@ -1,12 +1,12 @@
-//! Chunks of objects in segment files: append-only, with an index in the store (decision 0036).
+//! Stores object chunks in append-only segment files, with an index in the store (decision 0036).
 //!
 //! ```text
 //! put, remove ──> queue ──> writer (a thread) ──> segment, then index
 //! get, has ─────> reader ──────────────────────> index, then segment
 //! ```
 //!
-//! Invariant 23 (of docs/architecture.md): a chunk whose put has returned is there, whole, until a removal that begins later. It must not know what
-//! refers to a chunk.
+//! Invariant 23 (docs/architecture.md): once a put returns, the chunk stays intact until a removal
+//! that starts later. This module must not depend on how chunks are referenced.
 
 mod check;
 mod index;
@@ -48,25 +48,26 @@ use crate::wire::chunks::ChunkPlace;
 pub(super) use check::check_chunks;
 pub use memory::{ChunkMemory, MemoryChunks};
 
-/// Where the segments are in a data folder.
+/// Subdirectory of the data directory that holds the segments.
 const FOLDER: &str = "chunks";
 
-/// The chunks in one data folder. Dropping it writes what waits.
+/// File-backed chunk store for one data directory. Flushes queued writes on drop.
 pub struct FileChunks {
     reader: Arc<Reader>,
     queue: Arc<Queue>,
     pins: Arc<ChunkPins>,
-    /// Bytes that may still wait.
+    /// Remaining capacity of the write queue, in bytes.
     room: Arc<Semaphore>,
     reads: Arc<Semaphore>,
     thread: Mutex<Option<JoinHandle<()>>>,
 }
 
 impl FileChunks {
-    /// Opens the chunks of a data folder, whose store is `store`. Waits for the disk.
+    /// Opens the chunk store in the data directory `data`, with its index in `store`. Blocks on
+    /// disk I/O.
     ///
     /// # Errors
-    /// As [`Store::get`] and [`Store::write`].
+    /// Same as [`Store::get`] and [`Store::write`].
     pub fn open(data: &Path, store: Arc<dyn Store>, clock: Arc<dyn Clock>) -> Result<Self, StoreError> {
         Self::open_with(data, store, clock, limits::CHUNK_SEGMENT_BYTES)
     }
@@ -78,7 +79,7 @@ impl FileChunks {
         segment_bytes: u64,
     ) -> Result<Self, StoreError> {
         let folder = data.join(FOLDER);
-        // Before the index is read: what changes later is then noticed.
+        // Read the generation before the index, so that any later reopen is detected.
         let generation = store.generation();
         let opened = recovery::open(&folder, store)?;
         let reader = Arc::new(Reader::new(&folder, opened.index));
@@ -107,8 +108,10 @@ impl FileChunks {
         })
     }
 
-    /// Takes nothing more, and returns when what waits is written. On the thread that writes it returns at once, and the rest happens after
-    /// it: a question whether something is used may have been the last one that knew of the store.
+    /// Stops accepting writes and waits for the queue to drain.
+    ///
+    /// On the writer thread, returns immediately and lets the queue drain afterward. That happens
+    /// when an `is_used` callback holds the last reference to the store.
     pub fn close(&self) {
         self.queue.close();
         let thread = self.thread.lock().take();
@@ -120,8 +123,8 @@ impl FileChunks {
         }
     }
 
-    /// Does work that waits for the disk, in a task of its own: whoever reads ahead for a slow client does not poll meanwhile, and would keep its
-    /// place from all others for as long.
+    /// Runs a blocking read in a separate task. A caller that prefetches for a slow client stops
+    /// polling, and would otherwise hold its read permit for that whole time.
     async fn read<T: Send + 'static>(
         &self,
         work: impl FnOnce(&Reader) -> Result<T, ChunkError> + Send + 'static,
@@ -146,7 +149,7 @@ impl FileChunks {
         })
     }
 
-    /// Has a chunk written with others.
+    /// Queues a chunk for a batched write and waits for the result.
     async fn write(
         &self,
         id: ChunkId,
@@ -171,14 +174,14 @@ impl FileChunks {
         Ok(written.await.unwrap_or(Err(StoreError::Closed))?)
     }
 
-    /// Has the thread do something between two batches.
+    /// Runs `task` on the writer thread between batches.
     async fn run<T: Send + 'static>(
         &self,
         task: impl FnOnce(&mut Writer) -> Result<T, StoreError> + Send + 'static,
     ) -> Result<T, ChunkError> {
         let (done, result) = oneshot::channel();
         self.queue.run(Box::new(move |writer: &mut Writer| {
-            // Nobody may be waiting any more.
+            // The caller may have stopped waiting.
             let _ = done.send(task(writer));
         }))?;
         Ok(result.await.unwrap_or(Err(StoreError::Closed))?)
@@ -186,7 +189,7 @@ impl FileChunks {
 
     /// Moves chunks to the newest segment.
     async fn move_chunks(&self, mut chunks: Vec<(ChunkId, ChunkPlace)>) -> Result<(), ChunkError> {
-        // As they are on the disk.
+        // Read in disk order.
         chunks.sort_by_key(|(_, place)| place.offset);
         for together in chunks.chunks(limits::CHUNK_MOVES_MAX) {
             let together = together.iter();
@@ -198,7 +201,8 @@ impl FileChunks {
         Ok(())
     }
 
-    /// Moves a chunk, if it is where it was. One that is damaged stays, until the right bytes are put.
+    /// Moves a chunk if it is still at `from`. A corrupt chunk stays in place until a put repairs
+    /// it.
     async fn move_chunk(&self, id: ChunkId, from: ChunkPlace) -> Result<(), ChunkError> {
         match self.read(move |reader| reader.read(&id)).await {
             Ok(Some(bytes)) => self.write(id, bytes, Some(from)).await,
@@ -228,7 +232,7 @@ impl ChunkStore for FileChunks {
     async fn has(&self, ids: &[ChunkId]) -> Result<Vec<bool>, ChunkError> {
         let (ids, pins) = (ids.to_vec(), Arc::clone(&self.pins));
         self.read(move |reader| {
-            // In this order: a removal that begins later sees the pin of whoever asks.
+            // Check for a removal first. A removal that starts later observes the caller's pin.
             let has =
                 |id: &ChunkId| -> Result<bool, ChunkError> { Ok(!pins.is_leaving(id) && reader.has(id)?) };
             ids.iter().map(has).collect()
@@ -273,7 +277,8 @@ impl ChunkStore for FileChunks {
     async fn compact(&self) -> Result<u64, ChunkError> {
         let damaged = self.reader.damaged_segments();
         let mut segments = self.reader.index.mostly_unused(&damaged);
-        // Last: a full disk needs the room of the others for it.
+        // Compact the open segment last, because on a full disk that needs the space freed from the
+        // other segments.
         if segments.is_empty() && self.run(Writer::end_segment_if_mostly_unused).await? {
             segments = self.reader.index.mostly_unused(&damaged);
         }
@@ -290,7 +295,8 @@ impl ChunkStore for FileChunks {
             }
         }
         let mut freed = 0;
-        // One after the other: a full disk has room for what is left of one.
+        // Compact one segment at a time, since a full disk only has space for one segment's live
+        // chunks.
         for number in segments {
             self.move_chunks(moves.remove(&number).unwrap_or_default())
                 .await?;

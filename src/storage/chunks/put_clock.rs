@@ -1,4 +1,4 @@
-//! When chunks are put, and which were not put for long.
+//! Clock for chunk put times and idle checks.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -7,8 +7,8 @@ use crate::model::hlc::WallTime;
 use crate::model::tick::Tick;
 use crate::ports::clock::Clock;
 
-/// Begins with the time of the clock, and then follows the steady one: a clock that is set while the node runs makes no chunk old that was put a
-/// moment ago.
+/// Starts at the wall time and then advances monotonically, so that a clock adjustment cannot make
+/// a recently written chunk appear old.
 pub(super) struct PutClock {
     clock: Arc<dyn Clock>,
     begun: WallTime,
@@ -28,9 +28,9 @@ impl PutClock {
         self.begun.plus(self.clock.tick().after(self.begun_at))
     }
 
-    /// Whether what was put at `put_at` was not put for so long.
+    /// Returns whether at least `idle` has passed since `put_at`.
     pub(super) fn is_idle(&self, put_at: WallTime, idle: Duration) -> bool {
-        // `<=`: exactly so long is enough, and 0 is always.
+        // Inclusive, so that a zero duration is always satisfied.
         put_at.plus(idle) <= self.now()
     }
 }

@@ -1,8 +1,10 @@
-//! What waits for the thread that writes chunks, and what goes together.
+//! Work queue and group commit for the chunk writer thread.
 //!
-//! Each batch costs an fsync. Those whose writes it has made durable come again soon, mostly, while others wait already: if these went at
-//! once, two groups would take turns, and each fsync would serve half of the writers. So the next batch waits a moment for as many as there
-//! were. A lone writer waits for nobody, and where they do not come in time, it is seldom tried.
+//! Each batch costs an fsync. Its writers usually submit again soon, while other writers are
+//! already queued. Flushing immediately would split the writers into two alternating groups, with
+//! each fsync serving only half of them. The next batch therefore waits briefly for the previous
+//! batch's writers. A lone writer never waits, and waiting is suspended for a while if the writers
+//! do not return in time.
 
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
@@ -17,24 +19,24 @@ use crate::model::object::ChunkId;
 use crate::ports::store::StoreError;
 use crate::wire::chunks::ChunkPlace;
 
-/// So many batches go at once after one that has waited in vain.
+/// Number of batches flushed immediately after a wait that gathered too few puts.
 const HASTY_BATCHES: u32 = 15;
 
 /// A chunk to be stored.
 pub(super) struct Put {
     pub(super) id: ChunkId,
     pub(super) bytes: Bytes,
-    /// It is only to be moved from there, if it is there still.
+    /// Source location for a compaction move, which is skipped if the chunk is no longer there.
     pub(super) moved_from: Option<ChunkPlace>,
     pub(super) done: oneshot::Sender<Result<(), StoreError>>,
-    /// Its share of what may wait, given back when it is dropped.
+    /// Queue capacity held by this put, released on drop.
     pub(super) _room: OwnedSemaphorePermit,
 }
 
-/// Something else that only the thread may do.
+/// An operation that must run on the writer thread.
 pub(super) type Task = Box<dyn FnOnce(&mut Writer) + Send>;
 
-/// What the thread does next.
+/// Next unit of work for the writer thread.
 pub(super) enum Turn {
     Task(Task),
     Puts(Vec<Put>),
@@ -44,10 +46,10 @@ struct Waiting {
     tasks: VecDeque<Task>,
     puts: VecDeque<Put>,
     is_closed: bool,
-    /// So many puts are expected until then.
+    /// Number of puts that the next batch waits for, up to its deadline.
     expected: usize,
     until: Instant,
-    /// Batches that wait for nobody.
+    /// Number of upcoming batches to flush without waiting.
     hasty: u32,
 }
 
@@ -55,23 +57,23 @@ impl Waiting {
     fn is_gathering(&self) -> bool {
         let bytes = || self.puts.iter().map(|put| put.bytes.len()).sum::<usize>();
         let is_awaiting = self.puts.len() < self.expected && Instant::now() < self.until;
-        // `<`: more would not go with them.
+        // Stop waiting once the batch is full.
         is_awaiting && !self.is_closed && bytes() < limits::CHUNK_BATCH_BYTES_MAX
     }
 
     fn take_puts(&mut self) -> Vec<Put> {
-        // `<`: of four who were expected, three are enough to go on so.
+        // Suspend waiting if fewer than three quarters of the expected puts arrived.
         if self.puts.len() * 4 < self.expected * 3 {
             self.hasty = HASTY_BATCHES;
         }
         let mut bytes = 0;
         let fits = |put: &&Put| {
             bytes += put.bytes.len();
-            // `<=`: those that fit exactly still do.
+            // The limit is inclusive.
             bytes <= limits::CHUNK_BATCH_BYTES_MAX
         };
         let fitting = self.puts.iter().take(limits::CHUNK_BATCH_MAX).take_while(fits);
-        // The first goes whatever its size.
+        // Always take the first put, regardless of its size.
         let count = fitting.count().max(1);
         self.puts.drain(..count).collect()
     }
@@ -97,7 +99,7 @@ impl Queue {
         }
     }
 
-    /// Adds a chunk. What limits their number is that each has a place.
+    /// Queues a put. The queue is bounded by the permit that each put holds.
     pub(super) fn put(&self, put: Put) -> Result<(), StoreError> {
         let mut waiting = self.waiting.lock();
         if waiting.is_closed {
@@ -105,7 +107,8 @@ impl Queue {
         }
         waiting.puts.push_back(put);
         let count = waiting.puts.len();
-        // Else the thread is at work, or goes on gathering: to wake it would cost a system call for each.
+        // In all other cases the writer is busy or still gathering, and a wakeup would waste a
+        // system call per put.
         let is_awaited = count == 1 || count >= waiting.expected;
         drop(waiting);
         if is_awaited {
@@ -114,7 +117,7 @@ impl Queue {
         Ok(())
     }
 
-    /// Adds a task, which goes before all chunks. Whoever does waits for it before the next one.
+    /// Queues a task ahead of all puts. A caller must wait for its task before queuing another.
     pub(super) fn run(&self, task: Task) -> Result<(), StoreError> {
         let mut waiting = self.waiting.lock();
         if waiting.is_closed {
@@ -126,13 +129,14 @@ impl Queue {
         Ok(())
     }
 
-    /// Takes nothing more.
+    /// Stops accepting work.
     pub(super) fn close(&self) {
         self.waiting.lock().is_closed = true;
         self.arrived.notify_one();
     }
 
-    /// The thread has ended: whoever waits still hears that it waits in vain.
+    /// Drops all queued work after the writer thread exits, so that waiting callers receive an
+    /// error.
     pub(super) fn abandon(&self) {
         let mut waiting = self.waiting.lock();
         waiting.is_closed = true;
@@ -144,7 +148,7 @@ impl Queue {
         drop(left);
     }
 
-    /// What comes next, for the thread; None when closed and empty.
+    /// Blocks until work is ready. Returns `None` once the queue is closed and empty.
     pub(super) fn wait(&self) -> Option<Turn> {
         let mut waiting = self.waiting.lock();
         loop {
@@ -165,7 +169,8 @@ impl Queue {
         }
     }
 
-    /// A batch of so many was written, which has taken so long. To be called before they hear of it.
+    /// Sets the next batch's target size and deadline after writing `count` puts in `duration`.
+    /// Call this before completing those puts.
     pub(super) fn expect_again(&self, count: usize, duration: Duration) {
         let patience = (duration / 4).min(Duration::from_micros(limits::CHUNK_GATHERING_US_MAX));
         let mut waiting = self.waiting.lock();
@@ -226,13 +231,13 @@ mod tests {
     fn the_next_batch_waits_for_those_who_come_again_but_not_for_long() {
         let queue = Queue::new();
         put(&queue, 1);
-        // Nobody is expected yet.
+        // No puts are expected yet.
         assert!(!queue.waiting.lock().is_gathering());
         queue.expect_again(2, Duration::from_secs(1));
         let mut waiting = queue.waiting.lock();
         let patience = waiting.until.saturating_duration_since(Instant::now());
         assert!(patience <= Duration::from_micros(limits::CHUNK_GATHERING_US_MAX));
-        // This thread may pause for as long as it likes.
+        // Extend the deadline so that scheduling delays cannot affect the test.
         waiting.until = Instant::now() + Duration::from_secs(3600);
         assert!(waiting.is_gathering());
         drop(waiting);

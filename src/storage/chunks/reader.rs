@@ -1,5 +1,5 @@
-//! Finds chunks and reads them, each from the file that it opens for that: a segment may be removed at any moment, and whoever has it open
-//! reads on.
+//! Locates and reads chunks. Each read opens the segment file, so a segment can be deleted at any
+//! time without affecting reads in progress.
 
 use std::collections::BTreeSet;
 use std::fs::File;
@@ -20,7 +20,7 @@ use crate::wire::chunks::{ChunkPlace, SegmentNumber};
 pub(super) struct Reader {
     folder: PathBuf,
     pub(super) index: Index,
-    /// Where something else was read than had been written.
+    /// Segment and offset of each record found to be corrupt.
     damaged: Mutex<BTreeSet<(SegmentNumber, u64)>>,
 }
 
@@ -37,29 +37,30 @@ impl Reader {
         &self.folder
     }
 
-    /// Whether what is at a place was found to be damaged.
+    /// Returns whether the record at `place` is known to be corrupt.
     pub(super) fn is_damaged(&self, place: &ChunkPlace) -> bool {
         self.damaged.lock().contains(&(place.segment, place.offset))
     }
 
-    /// Where that was so.
+    /// Returns the segments with known corruption.
     pub(super) fn damaged_segments(&self) -> BTreeSet<SegmentNumber> {
         let damaged = self.damaged.lock();
         damaged.iter().map(|(segment, _)| *segment).collect()
     }
 
-    /// A segment is gone.
+    /// Clears the corruption records of a deleted segment.
     pub(super) fn forget(&self, number: SegmentNumber) {
         self.damaged.lock().retain(|(segment, _)| *segment != number);
     }
 
-    /// Whether a chunk is there, and was not found to be damaged.
+    /// Returns whether a chunk is indexed and not known to be corrupt.
     pub(super) fn has(&self, id: &ChunkId) -> Result<bool, StoreError> {
         let place = self.index.place(id)?;
         Ok(place.is_some_and(|place| !self.is_damaged(&place)))
     }
 
-    /// Reads chunks behind `after`, of so many bytes, and tells which are damaged.
+    /// Verifies about `bytes_max` bytes of the chunks following `after`, and returns the IDs of
+    /// corrupt chunks.
     pub(super) fn verify(&self, after: Option<ChunkId>, bytes_max: u64) -> Result<ChunkPage, ChunkError> {
         let (mut ids, mut next, mut bytes) = (Vec::new(), None, 0);
         for (id, place) in self.index.page(after.as_ref())? {
@@ -69,7 +70,6 @@ impl Reader {
             }
             next = Some(id);
             bytes += u64::from(place.len);
-            // `>=`: nothing is left of them.
             if bytes >= bytes_max {
                 break;
             }
@@ -77,7 +77,7 @@ impl Reader {
         Ok(ChunkPage { ids, next })
     }
 
-    /// The bytes of a chunk, verified.
+    /// Reads and verifies a chunk.
     pub(super) fn read(&self, id: &ChunkId) -> Result<Option<Bytes>, ChunkError> {
         let mut missing = None;
         while let Some(place) = self.index.place(id)? {
@@ -89,7 +89,7 @@ impl Reader {
                 Err(_) if missing == Some(place.segment) => {
                     return Err(self.found_damage(id, &place, "the file is missing"));
                 }
-                // The chunk was moved since the index was asked.
+                // Compaction may have moved the chunk since the index lookup, so retry.
                 Err(_) => missing = Some(place.segment),
             }
         }
@@ -104,7 +104,7 @@ impl Reader {
         };
         match read {
             Ok(Some(bytes)) => {
-                // A disk may have recovered.
+                // An earlier read failure may have been transient.
                 self.damaged.lock().remove(&(place.segment, place.offset));
                 Ok(bytes)
             }

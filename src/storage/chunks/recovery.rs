@@ -1,4 +1,5 @@
-//! Opening a folder of segments. After a crash the end of the newest one is read, for what the index lacks; what was being written is cut off.
+//! Opens a segment directory. After a crash, replays the tail of the newest segment into the index
+//! and discards any torn write.
 
 use std::fs::{self, File};
 use std::io;
@@ -11,12 +12,12 @@ use crate::model::limits;
 use crate::ports::store::{Durability, Store, StoreError};
 use crate::wire::chunks::{RecordHeader, SegmentHeader, SegmentNumber};
 
-/// A folder whose index has all that is in it.
+/// A segment directory whose index is up to date.
 pub(super) struct Opened {
     pub(super) index: Index,
-    /// The highest number that is taken.
+    /// Highest segment number in use.
     pub(super) newest: SegmentNumber,
-    /// That segment, if one can go on with it.
+    /// The newest segment, if it can be appended to.
     pub(super) segment: Option<OpenSegment>,
 }
 
@@ -31,12 +32,12 @@ pub(super) fn open(folder: &Path, store: Arc<dyn Store>) -> Result<Opened, Store
     let last = known.keys().next_back().copied();
     let mut open = None;
     for number in &files {
-        // `<`: what the index lacks is in the last segment that it knows, and in later ones.
+        // Unindexed records can only be in the last indexed segment or a later segment.
         let is_complete = last.is_some_and(|last| *number < last);
         if !is_complete {
             open = complete(&index, folder, *number)?;
         } else if !known.contains_key(number) {
-            // The index has forgotten it, and the crash came before the file went.
+            // The segment was removed from the index, but a crash prevented deleting the file.
             fs::remove_file(segment::path(folder, *number)).map_err(failed)?;
         }
     }
@@ -47,13 +48,13 @@ pub(super) fn open(folder: &Path, store: Arc<dyn Store>) -> Result<Opened, Store
     })
 }
 
-/// Brings the index up to the end of a segment, and opens that to go on there.
+/// Indexes the remaining records of a segment and opens it for appending.
 fn complete(index: &Index, folder: &Path, number: SegmentNumber) -> Result<Option<OpenSegment>, StoreError> {
     let failed = |error: io::Error| segment::store_error(folder, &error);
     let path = segment::path(folder, number);
     let file = File::open(&path).map_err(failed)?;
     if !segment::has_header(&file, number).map_err(failed)? {
-        // Mostly one that was being made. Another one takes its place.
+        // Usually caused by a crash while creating the segment. A new segment is used instead.
         tracing::warn!(file = %path.display(), "a chunk segment file has no valid header; it will not be appended to");
         return Ok(None);
     }
@@ -83,7 +84,7 @@ fn complete(index: &Index, folder: &Path, number: SegmentNumber) -> Result<Optio
     OpenSegment::open(folder, number, end).map(Some).map_err(failed)
 }
 
-/// The header of the record at `offset`, if all of the record is there and right.
+/// Returns the header of the record at `offset` if the record is complete and valid.
 fn whole_record(file: &File, offset: u64) -> io::Result<Option<RecordHeader>> {
     let Some(header) = segment::read_header(file, offset)? else {
         return Ok(None);

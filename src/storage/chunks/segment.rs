@@ -1,5 +1,5 @@
-//! Segment files: what is appended to one, and reading a record back. Bytes that are durable are never written again: whoever has found a
-//! record there may read it without asking anybody.
+//! Appends records to segment files and reads them back. Durable bytes are never overwritten, so
+//! reads need no synchronization.
 
 use std::collections::BTreeSet;
 use std::fs::{self, File};
@@ -15,10 +15,10 @@ use crate::ports::store::StoreError;
 use crate::wire::chunks::{RecordHeader, SegmentHeader, SegmentNumber};
 
 const EXTENSION: &str = "segment";
-/// Smaller chunks are copied, to be written with others by one system call.
+/// Chunks up to this size are copied into a buffer and written together in one system call.
 const COPIED_BYTES_MAX: usize = 64 * 1024;
 
-/// What an error of the file system is to whoever uses the store.
+/// Converts a file system error into a store error.
 pub(super) fn store_error(folder: &Path, error: &io::Error) -> StoreError {
     let path = folder.to_owned();
     match error.kind() {
@@ -34,12 +34,12 @@ pub(super) fn store_error(folder: &Path, error: &io::Error) -> StoreError {
     }
 }
 
-/// Where a segment is.
+/// Returns the path of a segment file.
 pub(super) fn path(folder: &Path, number: SegmentNumber) -> PathBuf {
     folder.join(format!("{:010}.{EXTENSION}", number.0))
 }
 
-/// The segments in a folder, which need not exist.
+/// Lists the segments in a directory. Returns an empty set if the directory does not exist.
 pub(super) fn numbers(folder: &Path) -> io::Result<BTreeSet<SegmentNumber>> {
     let entries = match fs::read_dir(folder) {
         Ok(entries) => entries,
@@ -58,21 +58,21 @@ pub(super) fn numbers(folder: &Path) -> io::Result<BTreeSet<SegmentNumber>> {
     Ok(numbers)
 }
 
-/// The segment that new chunks go to.
+/// The segment that new chunks are appended to.
 pub(super) struct OpenSegment {
     pub(super) number: SegmentNumber,
     file: File,
-    /// Behind what is durable.
+    /// End offset of the durable data.
     end: u64,
-    /// Something may be behind that, of an append that did not come to its end.
+    /// Whether an incomplete append may have left data after `end`.
     is_torn: bool,
 }
 
 impl OpenSegment {
-    /// Makes a new segment, and the folder if it is the first one. Nothing may know of this number yet.
+    /// Creates a segment, and the directory if necessary. `number` must not be in use.
     pub(super) fn create(folder: &Path, number: SegmentNumber) -> io::Result<Self> {
         fs::create_dir_all(folder)?;
-        // An attempt that failed may have left it.
+        // Overwrite any file left by a failed attempt.
         let file = File::create(path(folder, number))?;
         file.write_all_at(&SegmentHeader(number).encode(), 0)?;
         file.sync_all()?;
@@ -87,7 +87,8 @@ impl OpenSegment {
         })
     }
 
-    /// Opens a segment to go on behind `end`. What is there is cut off with the next append.
+    /// Opens a segment for appending at `end`. The next append truncates any data after that
+    /// offset.
     pub(super) fn open(folder: &Path, number: SegmentNumber, end: u64) -> io::Result<Self> {
         Ok(Self {
             number,
@@ -97,12 +98,12 @@ impl OpenSegment {
         })
     }
 
-    /// Where the next record begins.
+    /// Returns the offset of the next record.
     pub(super) fn end(&self) -> u64 {
         self.end
     }
 
-    /// Writes records with their bytes, one behind the other, and makes them durable. After an error none of them is there.
+    /// Appends records and fsyncs the file. On error, none of the records count as written.
     pub(super) fn append(&mut self, records: &[(RecordHeader, Bytes)]) -> io::Result<()> {
         if self.is_torn {
             self.file.set_len(self.end)?;
@@ -111,7 +112,6 @@ impl OpenSegment {
         let (mut at, mut copied) = (self.end, Vec::new());
         for (header, bytes) in records {
             copied.extend_from_slice(&header.encode());
-            // `<=`: as its name says.
             if bytes.len() <= COPIED_BYTES_MAX {
                 copied.extend_from_slice(bytes);
                 continue;
@@ -130,27 +130,27 @@ impl OpenSegment {
     }
 }
 
-/// Whether a file is a segment of this number, in a format that is known here.
+/// Returns whether the file has a supported segment header with the given number.
 pub(super) fn has_header(file: &File, number: SegmentNumber) -> io::Result<bool> {
     let mut bytes = [0; SegmentHeader::BYTES];
     let is_whole = read_whole(file, &mut bytes, 0)?;
     Ok(is_whole && SegmentHeader::decode(bytes) == Ok(SegmentHeader(number)))
 }
 
-/// The header of the record that begins at `offset`. None if there is none, or it is damaged.
+/// Reads the record header at `offset`. Returns `None` if it is missing or corrupt.
 pub(super) fn read_header(file: &File, offset: u64) -> io::Result<Option<RecordHeader>> {
     let mut bytes = [0; RecordHeader::BYTES];
     let is_whole = read_whole(file, &mut bytes, offset)?;
     Ok(is_whole.then(|| RecordHeader::decode(&bytes).ok()).flatten())
 }
 
-/// The bytes of the chunk whose record begins at `offset`. None if they are damaged.
+/// Reads the chunk data of the record at `offset`. Returns `None` if it is truncated or corrupt.
 pub(super) fn read_bytes(file: &File, offset: u64, header: &RecordHeader) -> io::Result<Option<Bytes>> {
     let (len, start) = (
         header.len.unwrap_or(0) as usize,
         offset + RecordHeader::BYTES as u64,
     );
-    // Not filled with zeros first: that was a tenth of the work of a download.
+    // Avoid zeroing the buffer, which accounted for a tenth of the cost of a download.
     let mut bytes = Vec::with_capacity(len);
     while bytes.len() < len {
         let at = start + bytes.len() as u64;
@@ -158,12 +158,12 @@ pub(super) fn read_bytes(file: &File, offset: u64, header: &RecordHeader) -> io:
             return Ok(None);
         }
     }
-    // A vector may have more room than was asked for.
+    // The `Vec` may have more capacity than requested.
     bytes.truncate(len);
     Ok(header.id.matches(&bytes).then(|| Bytes::from(bytes)))
 }
 
-/// Reads as many bytes as there is room for. Whether there are so many.
+/// Fills `bytes` from `offset`. Returns `false` if the file ends first.
 fn read_whole(file: &File, bytes: &mut [u8], offset: u64) -> io::Result<bool> {
     match file.read_exact_at(bytes, offset) {
         Ok(()) => Ok(true),

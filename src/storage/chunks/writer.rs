@@ -1,7 +1,8 @@
-//! The one thread that appends to segments and changes their index: what puts, removals and moves of the same chunk come to is the order in
-//! which they are done here.
+//! The single thread that appends to segments and updates their index. It serializes all puts,
+//! removals and moves of a chunk.
 //!
-//! A chunk is durable in its segment before the index has it, and both are before anybody hears of it.
+//! A chunk is durable in its segment before it is indexed, and is indexed before the put is
+//! acknowledged.
 
 use std::fs;
 use std::io::{self, ErrorKind};
@@ -21,7 +22,8 @@ use crate::ports::chunks::{ChunkPins, IsUsed};
 use crate::ports::store::{Durability, Store, StoreError};
 use crate::wire::chunks::{ChunkPlace, RecordHeader, SegmentNumber};
 
-/// The newest segment is ended early only where that frees at least one of so many parts of a full one.
+/// The newest segment is sealed early only if compacting it would free at least the size of a full
+/// segment divided by this value.
 const EARLY_END_PARTS: u64 = 16;
 
 pub(super) struct Writer {
@@ -29,20 +31,20 @@ pub(super) struct Writer {
     pub(super) pins: Arc<ChunkPins>,
     pub(super) queue: Arc<Queue>,
     pub(super) clock: PutClock,
-    /// Where chunks are appended. None before the first one.
+    /// The segment being appended to. `None` until the first append.
     pub(super) segment: Option<OpenSegment>,
-    /// The highest number that is taken.
+    /// The highest segment number in use.
     pub(super) newest: SegmentNumber,
-    /// After so many bytes the next segment begins.
+    /// Segment size at which a new segment is started.
     pub(super) segment_bytes: u64,
-    /// Of the store, when the index was read.
+    /// The store's generation when the index was last loaded.
     pub(super) generation: u64,
-    /// Chunks of which the last removal may have taken some.
+    /// Candidates of the last removal. Some of them may have been removed.
     pub(super) leaving: Vec<ChunkId>,
 }
 
 impl Drop for Writer {
-    /// Also after a panic.
+    /// Abandons the queue when the thread exits, including after a panic.
     fn drop(&mut self) {
         self.queue.abandon();
     }
@@ -74,12 +76,12 @@ impl Writer {
         let room = ready
             .clone()
             .and_then(|()| self.store().check_writable(new_bytes));
-        // What is moved makes room.
+        // Moves are accepted even on a full disk, because compaction frees space.
         let is_taken = |put: &Put| room.is_ok() || (ready.is_ok() && put.moved_from.is_some());
         let (taken, refused): (Vec<_>, Vec<_>) = puts.into_iter().partition(is_taken);
         let written = self.write(&taken);
         self.queue.expect_again(count, begun.elapsed());
-        // Nobody may be waiting any more.
+        // The receivers may have been dropped.
         for put in taken {
             let _ = put.done.send(written.clone());
         }
@@ -114,8 +116,8 @@ impl Writer {
         changes.write(Durability::Deferred)
     }
 
-    /// Of a write of the index that has failed nobody knows whether it was made, before the store is reopened. Then the use of the segments
-    /// is read again, and chunks that were to be removed are there or not.
+    /// Recovers the store after a failed index write, whose outcome is unknown until the store is
+    /// reopened. Reloads the segment usage if it was reopened, then finishes any pending removal.
     fn catch_up(&mut self) -> Result<(), StoreError> {
         let generation = self.store().recover()?;
         if generation != self.generation {
@@ -127,7 +129,7 @@ impl Writer {
     }
 
     fn begin_segment_if_full(&mut self) -> Result<(), StoreError> {
-        // `<`: one that has as many bytes as it may have is full.
+        // `<`: a segment that is exactly at the limit is full.
         let has_room = |segment: &OpenSegment| segment.end() < self.segment_bytes;
         if self.segment.as_ref().is_some_and(has_room) {
             return Ok(());
@@ -135,7 +137,10 @@ impl Writer {
         self.begin_segment()
     }
 
-    /// The newest segment is not compacted, and on a quiet node it stays the newest. Tells whether another one has begun.
+    /// Seals the newest segment if it is mostly unused, and returns whether it did.
+    ///
+    /// The newest segment is never compacted, so an idle node would otherwise not reclaim that
+    /// space.
     pub(super) fn end_segment_if_mostly_unused(&mut self) -> Result<bool, StoreError> {
         self.catch_up()?;
         let used = self.reader.index.segments().get(&self.newest).copied();
@@ -155,14 +160,14 @@ impl Writer {
         let segment = segment.map_err(|error| self.failed(&error))?;
         let mut changes = self.reader.index.change();
         changes.segment(number).end = segment.end();
-        // Synced: after a crash no more than one segment has to be read.
+        // Synced, so that crash recovery has to scan at most one segment.
         changes.write(Durability::Synced)?;
         self.newest = number;
         self.segment = Some(segment);
         Ok(())
     }
 
-    /// Removes chunks as [`ChunkStore::remove`](crate::ports::chunks::ChunkStore::remove) says.
+    /// Implements [`ChunkStore::remove`](crate::ports::chunks::ChunkStore::remove).
     pub(super) fn remove(
         &mut self,
         ids: &[ChunkId],
@@ -191,7 +196,7 @@ impl Writer {
         Ok(removed)
     }
 
-    /// Removes a segment in which no chunk is left, and gives the bytes of its file.
+    /// Deletes a sealed segment if it has no live chunks. Returns the number of bytes freed.
     pub(super) fn remove_segment(&mut self, number: SegmentNumber) -> Result<u64, StoreError> {
         self.catch_up()?;
         let used = self.reader.index.segments().get(&number).copied();
@@ -209,7 +214,8 @@ impl Writer {
     }
 }
 
-/// What is to be written for a chunk: all of it, that it was put again, or nothing.
+/// Returns the header of the record to append for `put`. The record holds either the whole chunk
+/// or, for a duplicate, only the new put time. Returns `None` for an obsolete move.
 fn header_of(
     put: &Put,
     changes: &Changes<'_>,

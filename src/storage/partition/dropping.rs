@@ -1,12 +1,14 @@
-//! Gives up a node's copy of a partition, in steps that a crash may fall between.
+//! Drops a node's replica of a partition in crash-safe steps.
 //!
-//! It begins with a mark, which has an fsync; the last step takes back that the copy is going, and has one as well. In between
-//! nobody may read the partition, and after a crash the steps are done again from the first before anybody does.
+//! The first step writes a drop marker and the last step marks the drop as finished. Both are
+//! fsynced. The partition must not be read in between. After a crash, all steps are repeated before
+//! any read.
 //!
-//! **What stays.** Others may have counted on what was here: entries that this node has acknowledged are agreed on with its help, maybe,
-//! and nobody may be elected without them (the election restriction of raft; Ongaro and Ousterhout 2014, 5.4.1). So the id of the last
-//! entry outlives the copy, and all that come after it; so does the vote, raised to that of the leader who has said that the node is no
-//! member any more.
+//! **Retained state.** Entries may have been committed on the strength of this node's
+//! acknowledgment, so the node must not help elect a candidate that is missing them (Raft's
+//! election restriction; Ongaro and Ousterhout 2014, 5.4.1). The ID of the last entry therefore
+//! outlives this replica and all later ones. So does the vote, which is raised to that of the
+//! leader that reported the node's removal.
 
 use crate::model::ids::{PartitionCount, PartitionId};
 use crate::model::mutation::{self, Mutation};
@@ -28,9 +30,12 @@ use crate::wire::raft::{
 };
 use crate::wire::snapshot::Section;
 
-/// Removes all that a partition has, in steps of a bounded size: each is to be written before the next one is asked for. They may be done
-/// again from the first, since each finds what is left by an earlier attempt. Listing entries and references to chunks are found through
-/// the rows, so they go before them; the rows and all else that is a range of its own go at once.
+/// Deletes all data of a partition in steps of bounded size. Each step must be written before the
+/// next is requested.
+///
+/// The removal can be restarted, because each step finds whatever an earlier attempt left. Listing
+/// entries and chunk references are located through the rows, so they are deleted first. The rows
+/// and all other per-partition key ranges are then deleted in one step.
 #[derive(Debug)]
 pub(super) struct Removal {
     partition: PartitionId,
@@ -49,7 +54,7 @@ impl Removal {
         }
     }
 
-    /// The next step; none when nothing is left. Blocks on the disk.
+    /// Returns the next step, or `None` when the removal is complete. Blocks on disk I/O.
     pub(super) fn step(&mut self, store: &dyn Store) -> Result<Option<WriteSet>, SnapshotError> {
         let mut set = WriteSet::new();
         while let Some(rows) = self.rows.next_stored(store, Family::Rows)? {
@@ -89,24 +94,27 @@ impl Removal {
                 set.delete_range(family_of(section), &range.from, &range.to);
             }
         }
-        // With the mark that rows are being joined.
+        // This also deletes the join-in-progress marker.
         remove_staged(&mut set, self.partition, Staged::Rows);
         Ok(Some(set))
     }
 }
 
-/// The steps, one after the other: each is to be written before the next one is asked for.
+/// A replica drop in progress. Each step must be written before the next is requested.
 #[derive(Debug)]
 pub struct Dropping {
     partition: PartitionId,
     last: Option<StoredLogId>,
-    /// None when there is nothing more to do.
+    /// `None` once the drop is complete.
     removal: Option<Removal>,
 }
 
 impl Dropping {
-    /// The first step, which is to be synced: from then on the copy is gone, whatever is still there. Nothing of the partition may be
-    /// on its way to the disk. `leader` is the vote of the leader of whose word the node is no member. Blocks on the disk.
+    /// Starts the drop and returns the first step, which must be synced. From then on the replica
+    /// counts as dropped, even though data remains.
+    ///
+    /// The partition must have no writes in flight. `leader` is the vote of the leader that
+    /// reported this node's removal from the group. Blocks on disk I/O.
     pub fn begin(
         store: &dyn Store,
         partition: PartitionId,
@@ -128,12 +136,13 @@ impl Dropping {
             is_under_way: true,
         };
         set.put(Family::Raft, &raft::dropped(partition), &encode_drop(&mark));
-        // What has come of a snapshot; it makes this a trim, which a full disk does not refuse.
+        // Delete any staged snapshot data. This also makes the write a trim, which is accepted on a
+        // full disk.
         remove_staged(&mut set, partition, Staged::Snapshot);
         Ok((Self::go_on(partition, last), set))
     }
 
-    /// Of a copy that is marked already.
+    /// Resumes a drop whose marker has already been written.
     fn go_on(partition: PartitionId, last: Option<StoredLogId>) -> Self {
         Self {
             partition,
@@ -142,7 +151,8 @@ impl Dropping {
         }
     }
 
-    /// The next step, and when it must be safe; none when the copy is gone. Blocks on the disk.
+    /// Returns the next step and its required durability, or `None` when the drop is complete.
+    /// Blocks on disk I/O.
     pub fn step(&mut self, store: &dyn Store) -> Result<Option<(WriteSet, Durability)>, SnapshotError> {
         let Some(removal) = &mut self.removal else {
             return Ok(None);
@@ -160,14 +170,14 @@ impl Dropping {
             is_under_way: false,
         };
         set.put(Family::Raft, &raft::dropped(self.partition), &encode_drop(&mark));
-        // What comes back says it.
+        // A future replica gets this flag from the data it receives.
         set_filled(&mut set, self.partition, false);
         Ok(Some((set, Durability::Synced)))
     }
 }
 
-/// Finishes what a crash has interrupted. To be called at a node's start, before anything is read that partitions share, and when nobody
-/// else writes.
+/// Finishes drops that were interrupted by a crash. Must be called at startup, with no concurrent
+/// writers, before reading any data shared between partitions.
 pub fn finish_drops(store: &dyn Store, count: PartitionCount) -> Result<(), SnapshotError> {
     for partition in count.ids() {
         let Some(mark) = read_drop(store, partition)?.filter(|mark| mark.is_under_way) else {
@@ -182,12 +192,12 @@ pub fn finish_drops(store: &dyn Store, count: PartitionCount) -> Result<(), Snap
     Ok(())
 }
 
-/// What is left of a copy that was given up.
+/// Reads the marker left by a dropped replica.
 pub fn read_drop(store: &dyn Store, partition: PartitionId) -> Result<Option<StoredDrop>, ReadError> {
     read_value(store, Family::Raft, &raft::dropped(partition), decode_drop)
 }
 
-/// The last entry that this node has ever had of a partition's group.
+/// Returns the highest Raft log ID that this node has ever stored for the partition.
 pub fn last_had(store: &dyn Store, partition: PartitionId) -> Result<Option<StoredLogId>, SnapshotError> {
     let entries = RaftEntryKey::range(partition, RaftIndex(0), RaftIndex::END);
     let last = store.last(Family::Raft, &entries.from, &entries.to)?;

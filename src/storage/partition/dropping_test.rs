@@ -1,4 +1,5 @@
-//! Copies that are given up: all of them goes, whatever a crash falls between, and what others have counted on stays.
+//! Tests for dropping a replica. All of its data is removed despite a crash at any point, while the
+//! vote and last log ID that peers rely on are preserved.
 
 use std::sync::Arc;
 
@@ -36,7 +37,7 @@ fn vote(term: u64, leader: &str, is_committed: bool) -> StoredVote {
     }
 }
 
-/// A partition with rows of several steps, and entries up to one that was not applied.
+/// Builds a replica that takes several steps to remove and has unapplied Raft entries.
 fn copy() -> Arc<dyn Store> {
     let store = large("n1", &[300_000; 6]);
     let mut set = WriteSet::new();
@@ -65,7 +66,7 @@ fn drop_copy(store: &dyn Store, leader: StoredVote) -> Result<(), StoreError> {
     Ok(())
 }
 
-/// All that is not of the partition, nor of its group.
+/// Returns all keys that belong to neither the partition nor its Raft group.
 fn others(store: &dyn Store) -> Keys {
     let group = raft::group_range(PARTITION);
     let is_of_group = |key: &[u8]| group.from.as_slice() <= key && key < group.to.as_slice();
@@ -76,7 +77,7 @@ fn others(store: &dyn Store) -> Keys {
 
 fn check_gone(store: &dyn Store, others_before: &Keys) {
     let mut left = parts_of(store).0;
-    // But that this node does not know whether there is anything to have.
+    // Ignore the flag that marks the partition as not synced on this node.
     left.remove(&(Family::Meta, meta::filled(PARTITION).to_vec().into()));
     assert!(left.is_empty(), "replica data was left behind");
     assert!(others(store) == *others_before, "unrelated keys changed");
@@ -111,7 +112,7 @@ fn stored_vote(store: &dyn Store) -> StoredVote {
     decode_vote(&vote.unwrap()).unwrap()
 }
 
-/// What a crash leaves of the deferred writes.
+/// Crash models that keep none, half or all of the deferred writes.
 const KEPT: [fn(usize) -> usize; 3] = [|_| 0, |all| all / 2, |all| all];
 
 #[test]
@@ -160,13 +161,13 @@ fn a_copy_that_is_going_is_not_read() {
 fn the_latest_vote_and_the_last_entry_of_all_copies_stay() {
     let store = copy();
     let mut set = WriteSet::new();
-    // For somebody who was not elected.
+    // A vote for a candidate that was not elected.
     let later = vote(9, "n3", false);
     set.put(Family::Raft, &raft::vote(PARTITION), &encode_vote(&later));
     store.write(&[set], Durability::Synced).unwrap();
     drop_copy(store.as_ref(), vote(4, "n2", true)).unwrap();
     assert_eq!(stored_vote(store.as_ref()), later);
-    // The next copy ends before what the first one has had.
+    // The second replica's log ends earlier than the first replica's did.
     let mut set = WriteSet::new();
     set.put(Family::Raft, &raft::purged(PARTITION), &encode_log_id(&id(3, 5)));
     store.write(&[set], Durability::Synced).unwrap();

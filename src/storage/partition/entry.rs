@@ -1,6 +1,8 @@
-//! What a partition commits at once. [`EntryBuilder`] takes it in over the applied state: commits of other regions, one of its own, or
-//! maintenance. [`BuiltEntry`] is what comes of it: one write set, the state behind it, and the [`Entry`] from which every other node of
-//! the region makes the same (invariant 18).
+//! Builds entries, a partition's unit of atomic commit.
+//!
+//! [`EntryBuilder`] stages remote commits, a local commit or maintenance work on top of the applied
+//! state. The resulting [`BuiltEntry`] holds one write set, the new state, and the [`Entry`] from
+//! which every other node in the region derives the same result (invariant 18).
 
 use std::collections::BTreeMap;
 
@@ -35,10 +37,10 @@ use crate::wire::keys::meta;
 use crate::wire::keys::row::RowKey;
 use crate::wire::values::{self, LedgerEntry};
 
-/// Why an entry could not be built. Nothing was written.
+/// An error building an entry. Nothing was written.
 #[derive(Debug, thiserror::Error)]
 pub enum EntryError {
-    /// Stored rows could not be read, or a change did not fit them.
+    /// Stored rows could not be read, or a change was incompatible with them.
     #[error("applying a commit failed")]
     Apply(#[from] ApplyError<ReadError>),
     #[error(transparent)]
@@ -51,34 +53,35 @@ impl From<ReadError> for EntryError {
     }
 }
 
-/// An entry that is ready to be agreed on and written.
+/// An entry that is ready to be proposed to Raft and written.
 #[derive(Debug)]
 pub struct BuiltEntry {
-    /// What the other nodes of the region repeat.
+    /// The entry to replicate to the other nodes in the region.
     pub entry: Entry,
-    /// All that it writes; empty if nothing changes.
+    /// The entry's writes. Empty if nothing changes.
     pub writes: WriteSet,
-    /// The partition's state once that is written.
+    /// The partition state after the write.
     pub state: PartitionState,
-    /// What namespaces take then, of those that take another amount.
+    /// The new usage of each namespace whose usage changed.
     pub usage: NamespaceUsage,
-    /// What clients are told, in the order of their transactions.
+    /// Results for the clients, in transaction order.
     pub results: Vec<Result<WriteResult, NotDecided>>,
-    /// Records of the store's own namespace that it changes.
+    /// Records in the system namespace that the entry changes.
     pub system_records: Vec<RecordId>,
-    /// How concurrent changes in it were resolved.
+    /// How the entry's concurrent changes were resolved.
     pub resolved: Vec<Resolved>,
-    /// Chunks that rows have not referred to before: this node may lack them.
+    /// Newly referenced chunks, which may be missing on this node.
     pub chunks: Vec<ChunkId>,
 }
 
-/// Builds an entry over the applied state. Dropping it leaves everything as it was; after an error it must be dropped.
+/// Builds an entry on top of the applied state. Dropping the builder discards its changes. It must
+/// not be used after an error.
 pub struct EntryBuilder<'a> {
     rows: &'a StoredRows<'a>,
     state: PartitionState,
     workspace: Workspace<'a, StoredRows<'a>>,
     outcomes: Outcomes<'a>,
-    /// Which quotas forbid namespaces to grow.
+    /// Exhausted quotas that prevent each namespace from growing.
     used_up: BTreeMap<Namespace, Vec<UsedUp>>,
     /// Quotas by holder, with a usage that includes the transactions of this entry so far.
     tracked: BTreeMap<Namespace, (Usage, Quota)>,
@@ -89,12 +92,12 @@ pub struct EntryBuilder<'a> {
     writes: WriteSet,
     results: Vec<Result<WriteResult, NotDecided>>,
     read_bytes: Vec<usize>,
-    /// Something was applied that is in the log already.
+    /// Whether a commit was replayed from the log.
     has_replayed: bool,
     repairs: Repairs,
 }
 
-/// A row, what it is, and what it is to be.
+/// A row ID, the current row and its replacement.
 type Replaced = (RowId, Option<Row>, Option<Row>);
 
 impl<'a> EntryBuilder<'a> {
@@ -116,7 +119,7 @@ impl<'a> EntryBuilder<'a> {
         }
     }
 
-    /// The state as it will be.
+    /// Returns the partition state including the changes staged so far.
     pub fn state(&self) -> &PartitionState {
         &self.state
     }
@@ -131,13 +134,13 @@ impl<'a> EntryBuilder<'a> {
         &self.read_bytes
     }
 
-    /// Applies a commit that was made elsewhere, and logs it as it came.
+    /// Applies a commit created elsewhere and appends it to the log verbatim.
     pub fn add_commit(&mut self, commit: EncodedCommit) -> Result<(), EntryError> {
         self.workspace.apply(&commit.commit)?;
         Ok(self.log(commit)?)
     }
 
-    /// Applies a commit that is in the log already.
+    /// Applies a commit that is already in the log.
     pub(super) fn replay(&mut self, commit: &EncodedCommit) -> Result<(), EntryError> {
         self.state.advance(&commit.commit, commit.bytes.len() as u64)?;
         self.has_replayed = true;
@@ -161,7 +164,8 @@ impl<'a> EntryBuilder<'a> {
         Ok(())
     }
 
-    /// Transactions that add to a namespace are refused from here on, since quotas are used up. Commits never are.
+    /// Rejects subsequent transactions that would grow `namespace`, whose quotas are exhausted.
+    /// Replicated commits are never rejected.
     pub fn refuse_growth(&mut self, namespace: Namespace, used_up: Vec<UsedUp>) {
         self.used_up.insert(namespace, used_up);
     }
@@ -176,7 +180,7 @@ impl<'a> EntryBuilder<'a> {
         self.over_allowance.insert(namespace, allowance);
     }
 
-    /// Turns transactions into one commit of `origin`, with stamps from `hlc` on.
+    /// Combines transactions into one commit from `origin`, with timestamps starting at `hlc`.
     ///
     /// Stops after the transaction that spends the read budget. The caller must requeue the
     /// transactions that [`Self::read_bytes`] does not list.
@@ -207,7 +211,8 @@ impl<'a> EntryBuilder<'a> {
         }
     }
 
-    /// Makes a transaction, unless something was decided before under its idempotency key: that is answered again.
+    /// Executes a transaction, or returns the stored outcome if its idempotency key has been used
+    /// before.
     fn add_write(
         &mut self,
         preparation: &mut Preparation,
@@ -302,7 +307,7 @@ impl<'a> EntryBuilder<'a> {
         Ok(outcome)
     }
 
-    /// Does what the node that leads the partition has built over the same rows.
+    /// Applies an entry that the partition leader built on top of the same rows.
     pub fn repeat(&mut self, entry: Entry) -> Result<(), EntryError> {
         for commit in entry.commits {
             self.add_commit(commit)?;
@@ -319,8 +324,11 @@ impl<'a> EntryBuilder<'a> {
         Ok(())
     }
 
-    /// Whether an entry may be repeated behind others that had nothing but commits, so that one write leaves the store as theirs would.
-    /// Those before it must have no losers, which would be listed with its time; and no chunks, whose last use it could hide.
+    /// Returns whether `next` can be batched with the commit-only entries staged so far, with the
+    /// same result as separate writes.
+    ///
+    /// The staged entries must have no losing versions, which would be logged with the time of
+    /// `next`, and no chunks, whose last use `next` could hide.
     pub fn has_room_for(&self, next: &Entry) -> bool {
         let commits = self.entry.commits.iter().chain(&next.commits);
         let bytes: usize = commits.map(|commit| commit.bytes.len()).sum();
@@ -330,14 +338,16 @@ impl<'a> EntryBuilder<'a> {
             && !self.workspace.has_losers_or_chunks()
     }
 
-    /// Forgets the oldest log entries. A cut that was planned before another one took place is void: its bytes would count twice.
+    /// Truncates the oldest log entries. Ignores the truncation if another one was applied after it
+    /// was planned, because its bytes would be counted twice.
     pub fn cut_log(&mut self, cut: Cut) {
         let partition = self.state.partition;
         if cut.from == self.state.first_index {
             let range = LogKey::range(partition, cut.from, cut.first_index);
             self.writes.delete_range(Family::Log, &range.from, &range.to);
             for last in cut.forgotten.iter() {
-                // Not from 0: what RocksDB keeps of ranges that overlap grows with the square of their number.
+                // Do not start at 0: RocksDB's overhead for overlapping range tombstones is
+                // quadratic in their number.
                 let first = cut.begins.get(&last.replica);
                 let range = LogSeqKey::range(partition, last.replica, first, last.seq + 1);
                 self.writes.delete_range(Family::LogSeqs, &range.from, &range.to);
@@ -348,20 +358,20 @@ impl<'a> EntryBuilder<'a> {
         self.entry.cut = Some(cut);
     }
 
-    /// Forgets outcomes that have expired; what is named and has not stays.
+    /// Purges the idempotency records in `aged`, except for any that have not expired.
     pub fn forget_outcomes(&mut self, aged: Vec<AgedOutcome>, now: WallTime) -> Result<(), EntryError> {
         self.outcomes.forget(&aged, now)?;
         self.entry.aged = aged;
         Ok(())
     }
 
-    /// Takes a step of taking over the rows of another region. Joining them takes several writes, which
-    /// [`join_rows`](super::join_rows) makes.
+    /// Adds one step of importing another region's rows. The join itself needs several writes,
+    /// which [`join_rows`](super::join_rows) performs.
     pub fn take_rows(&mut self, step: RowsStep) {
         self.entry.rows = Some(step);
     }
 
-    /// Joins a row of another region with the one that is stored. Each row comes once.
+    /// Joins a row from another region with the stored row. Must be called at most once per row.
     pub(super) fn join(
         &mut self,
         id: RowId,
@@ -372,7 +382,8 @@ impl<'a> EntryBuilder<'a> {
         Ok(self.workspace.join(id, stored, source, vectors)?)
     }
 
-    /// Puts rows into their places as most regions have them, but where rows have changed since.
+    /// Replaces rows with the version held by most regions. Skips rows that have changed since the
+    /// mismatch was found.
     pub fn adopt(&mut self, rows: Vec<RowRepair>) -> Result<(), EntryError> {
         if !rows.is_empty() {
             let hasher = RowHasher::default();
@@ -386,7 +397,8 @@ impl<'a> EntryBuilder<'a> {
         Ok(())
     }
 
-    /// Makes rows right again that were damaged on this node, unless they have changed since that was found. No other node repeats it.
+    /// Repairs rows that are corrupt on this node, unless they have changed since the corruption
+    /// was found. Repairs are not replicated.
     pub fn repair(&mut self, repairs: Vec<Repair>) -> Result<(), EntryError> {
         let hasher = RowHasher::default();
         for repair in repairs {
@@ -405,7 +417,8 @@ impl<'a> EntryBuilder<'a> {
         Ok(())
     }
 
-    /// A row as it is and as it is to be, unless it has changed since it was found.
+    /// Returns the current row and its replacement, or `None` if the row has changed since the
+    /// repair was planned.
     fn replaced(&mut self, hasher: &RowHasher, repair: &RowRepair) -> Result<Option<Replaced>, EntryError> {
         let key = &repair.key;
         let stored = self.rows.store.get(Family::Rows, key).map_err(ReadError::from)?;
@@ -414,7 +427,7 @@ impl<'a> EntryBuilder<'a> {
         }
         let id = match RowKey::decode(key) {
             Ok(key) => key.row,
-            // Nobody has written under such a key.
+            // No valid write produces an undecodable key.
             Err(_) if repair.row.is_none() => {
                 self.writes.delete(Family::Rows, key);
                 return Ok(None);
@@ -427,8 +440,10 @@ impl<'a> EntryBuilder<'a> {
         Ok(Some((id, before, after.map_err(ReadError::from)?)))
     }
 
-    /// Makes one write set of all of it. `digest` is brought to where it will be: when the write fails, it must be read anew. `usage` is
-    /// what namespaces take before.
+    /// Combines all staged changes into one write set.
+    ///
+    /// Updates `digest` in advance, so the caller must reload it if the write fails. `usage` is the
+    /// namespace usage before this entry.
     pub fn finish(
         mut self,
         digest: &mut Digest,
@@ -468,7 +483,8 @@ impl<'a> EntryBuilder<'a> {
         if let Some(step) = &self.entry.rows {
             put_step(&mut self.writes, partition, step);
         }
-        // Who has a stolen key may be filling the disk.
+        // Access keys must remain revocable while an attacker with a stolen key is filling the
+        // disk.
         if system_records.iter().any(access_key::is_key) {
             self.writes.be_urgent();
         }

@@ -1,4 +1,5 @@
-//! Invariant 18: whoever applies an entry, after it was stored or sent, writes the bytes of the one that has prepared it.
+//! Tests invariant 18: a node that applies a stored or replicated entry writes the same bytes as
+//! the node that prepared it.
 
 use std::sync::Arc;
 
@@ -34,16 +35,16 @@ struct Node {
     replica: ReplicaId,
 }
 
-/// What an entry is asked to do.
+/// An action that produces one entry.
 #[derive(Debug, Clone)]
 enum Step {
-    /// Writes of clients, so many microseconds after the step before.
+    /// Client writes, issued the given number of microseconds after the previous step.
     Write(u64, Vec<Transaction>),
-    /// What another region has written meanwhile, and writes of clients behind it.
+    /// Writes replicated from another region, followed by local client writes.
     Receive(Vec<Transaction>, Vec<Transaction>),
-    /// A look for expired outcomes.
+    /// A sweep for expired idempotency records.
     Sweep(u64),
-    /// The log is cut behind so many entries.
+    /// Truncation of the given number of entries from the start of the log.
     Cut(u64),
 }
 
@@ -93,7 +94,7 @@ impl Node {
         })
     }
 
-    /// The partition remembers as many outcomes as it may.
+    /// Sets the partition's idempotency record count to the limit.
     fn is_full_of_outcomes(&self) {
         let mut set = WriteSet::new();
         let full = IdempotencyTally {
@@ -110,7 +111,7 @@ fn part(number: u8) -> SubKey {
 }
 
 fn any_object_operation() -> impl Strategy<Value = Operation> {
-    // Stamps count from 1, as seqs do.
+    // Timestamps start at 1, like sequence numbers.
     let version = |stamp| Version {
         hlc: Hlc(stamp),
         region: Node::new("us").replica.region,
@@ -156,7 +157,7 @@ fn any_operation() -> impl Strategy<Value = (Operation, ConflictPolicy)> {
         expires_at: None,
     };
     let parts = || proptest::collection::vec((0..3_u8).prop_map(part), 0..3);
-    // Stamps count from 1, as seqs do.
+    // Timestamps start at 1, like sequence numbers.
     let version = |stamp| Version {
         hlc: Hlc(stamp),
         region: Node::new("us").replica.region,
@@ -223,7 +224,7 @@ fn any_transactions() -> impl Strategy<Value = Vec<Transaction>> {
 }
 
 fn any_step() -> impl Strategy<Value = Step> {
-    // A day makes outcomes expire.
+    // Idempotency records expire after one day.
     let pause = || prop_oneof![Just(1), Just(HOUR), Just(24 * HOUR)];
     prop_oneof![
         4 => (pause(), any_transactions()).prop_map(|(pause, all)| Step::Write(pause, all)),
@@ -233,7 +234,7 @@ fn any_step() -> impl Strategy<Value = Step> {
     ]
 }
 
-/// Takes a step on the leader.
+/// Runs a step on the leader.
 fn take(leader: &mut Node, other: &mut Node, now: &mut u64, step: Step) -> BuiltEntry {
     if let Step::Write(pause, _) | Step::Sweep(pause) = &step {
         *now += pause;

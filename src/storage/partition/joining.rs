@@ -1,10 +1,11 @@
-//! Rows of another region come into a partition: piece by piece they are kept aside, and when all are there, they are joined with
-//! those of the partition. In a region of several nodes each of them does the same, by the log of the partition's group.
+//! Imports another region's rows into a partition. The rows are staged chunk by chunk and then
+//! joined with the local rows. In a multi-node region, every node performs the same steps, driven
+//! by the partition's Raft log.
 //!
-//! Joining takes several writes, which a crash may fall between.
-//! The partition's vector moves with the last step, and in one write with it: a vector that is ahead of the rows would make the
-//! next region that joins them remove data. Until then the steps may be done again from the first, since a row that is joined
-//! already stays the same. Nobody may read the partition meanwhile.
+//! A join takes several writes, so a crash can interrupt it. The partition's version vector
+//! advances atomically with the last write, because a vector that is ahead of its rows would make
+//! the next region that joins them delete data. Until then the join can be restarted, since joining
+//! a row is idempotent. The partition must not be read during a join.
 
 use std::cmp::Ordering;
 use std::collections::VecDeque;
@@ -58,13 +59,14 @@ impl From<EntryError> for SnapshotError {
     }
 }
 
-/// Looks at the chunks that another region sends, before any of them is kept.
+/// Validates the snapshot chunks from another region before they are staged.
 #[derive(Debug)]
 pub struct ComingRows {
     taken: ChunksTaken,
     reader: RecordReader,
     inspection: Inspection,
-    /// Rows that are compared: the own ones, until the source says what it has instead. None where all rows come.
+    /// The rows under comparison. Initially the local rows, patched with the differences that the
+    /// source sends. `None` for a full transfer.
     compared: Option<RowsByHash>,
 }
 
@@ -78,8 +80,9 @@ impl ComingRows {
         }
     }
 
-    /// The next chunk has come. Whether it was the last one: then all of them are the rows of the partition as of one moment.
-    /// After an error what has come is of no use.
+    /// Validates the next chunk and returns whether it was the last. Together, the chunks form a
+    /// point-in-time snapshot of the partition's rows. After an error, all received chunks must be
+    /// discarded.
     pub fn take(&mut self, bytes: &[u8]) -> Result<bool, SnapshotError> {
         let chunk = decode_chunk(bytes)?;
         if !self.taken.is_due(&chunk)? {
@@ -113,7 +116,7 @@ impl ComingRows {
         };
         let Record { key, value, .. } = record;
         match <[u8; 8]>::try_from(&key[..]) {
-            // The hash of an own row that the source does not have.
+            // The key is the hash of a local row that the source does not have.
             Ok(hash) if value.is_empty() => drop(rows.remove(&u64::from_be_bytes(hash))),
             _ => {
                 let hash = RowHasher::default().row(&key, &value).short();
@@ -123,12 +126,13 @@ impl ComingRows {
         Ok(())
     }
 
-    /// Whether the last chunk has come.
+    /// Returns whether the last chunk has arrived.
     pub fn is_whole(&self) -> bool {
         self.taken.end.is_some()
     }
 
-    /// The latest moment that the source names, be it a stamp or the beginning of an incarnation; 1970 before the first chunk.
+    /// Returns the latest HLC timestamp or incarnation start time in the source's state, or the
+    /// Unix epoch before the first chunk.
     pub fn latest_moment(&self) -> WallTime {
         let state = &self.inspection.state;
         let last = state
@@ -138,27 +142,29 @@ impl ComingRows {
         last.wall().max(state.vector.latest_beginning())
     }
 
-    /// Which changes are in the rows; none before the first chunk.
+    /// Returns the version vector of the rows, which is empty before the first chunk.
     pub fn vector(&self) -> &VersionVector {
         &self.inspection.state.vector
     }
 
-    /// How many rows have come, and as many keys about them as there are leaves of the digest; 0 before the last chunk.
+    /// Returns the number of records in the snapshot, including rows and digest leaves. Returns 0
+    /// until the last chunk has arrived.
     pub fn records(&self) -> u64 {
         self.taken.end.map_or(0, |end| end.records)
     }
 
-    /// The rows that were compared as the source has them, behind the last chunk, and which changes are in them.
+    /// Returns the source's version vector and its version of the compared rows. Valid only after
+    /// the last chunk.
     pub fn into_compared(self) -> (VersionVector, EncodedRows) {
         let rows = self.compared.unwrap_or_default();
         (self.inspection.state.vector, rows.into_values().collect())
     }
 }
 
-/// A row by its key, as it is stored here and at the source.
+/// A row key, the local row and the source's row.
 type Pair = (Bytes, Option<Bytes>, Option<Bytes>);
 
-/// What a step writes; nothing where it is the last one, which [`join_rows`] does.
+/// Adds the writes for `step`. The final join step adds nothing, because [`join_rows`] performs it.
 pub(super) fn put_step(writes: &mut WriteSet, partition: PartitionId, step: &RowsStep) {
     match step {
         RowsStep::Stage { number, chunk } => {
@@ -181,19 +187,22 @@ pub(super) fn put_step(writes: &mut WriteSet, partition: PartitionId, step: &Row
     }
 }
 
-/// Joins what is staged with the rows of the partition. When this returns it is durable.
+/// Joins the staged rows into the partition. The result is durable on return.
 ///
-/// Nobody may read or write the partition meanwhile; afterwards all that is kept in memory of it must be read again. After an error it
-/// ends with the next [`load`](super::load()) of the partition, before which nobody may read it.
+/// The caller must have exclusive access to the partition and must reload its in-memory state
+/// afterward. After an error, the partition must not be read until the next [`load`](super::load())
+/// has completed the join.
 pub fn join_rows(store: &dyn Store, partition: PartitionId, join: &StoredJoin) -> Result<(), SnapshotError> {
     let mut set = WriteSet::new();
     set.put(Family::Staging, &staging::joining(partition), &encode_join(join));
-    // Without an fsync: what a crash leaves is a prefix, in which no row is joined without this mark.
+    // No fsync is needed: a crash preserves a prefix of the writes, so no joined row survives
+    // without this marker.
     store.write(&[set], Durability::Deferred)?;
     join_staged(store, partition, join)
 }
 
-/// Whether there is room to join what is staged: with what is there already it is written once, and once more when tables are merged.
+/// Checks that there is enough disk space to join the staged rows. The join needs twice their size:
+/// once for the write and once for compaction.
 pub fn check_room(store: &dyn Store, partition: PartitionId) -> Result<(), SnapshotError> {
     let staged = ChunkKey::range(partition, Staged::Rows);
     let last = store.last(Family::Staging, &staged.from, &staged.to)?;
@@ -205,7 +214,7 @@ pub fn check_room(store: &dyn Store, partition: PartitionId) -> Result<(), Snaps
     Ok(store.check_writable(2 * bytes)?)
 }
 
-/// Does the steps again that a crash has interrupted.
+/// Restarts a join that was interrupted by a crash.
 pub(super) fn finish_join(store: &dyn Store, partition: PartitionId) -> Result<(), SnapshotError> {
     let mark = staging::joining(partition);
     let Some(join) = read_value(store, Family::Staging, &mark, decode_join)? else {
@@ -232,7 +241,7 @@ fn join_staged(store: &dyn Store, partition: PartitionId, join: &StoredJoin) -> 
     };
     loop {
         let (mut builder, mut bytes, mut is_end) = (EntryBuilder::new(state, &rows), 0, false);
-        // `<`: so many bytes at once are meant.
+        // `<`: the batch ends as soon as it reaches the limit.
         while !is_end && bytes < limits::SNAPSHOT_CHUNK_BYTES {
             let Some((key, stored, theirs)) = pairs.next()? else {
                 is_end = true;
@@ -261,7 +270,8 @@ fn join_staged(store: &dyn Store, partition: PartitionId, join: &StoredJoin) -> 
     }
 }
 
-/// From here on the partition has what the source had, and is not empty for want of it.
+/// Adds the final writes of a join, which store the merged state, mark the partition as synced and
+/// delete the staged rows.
 fn finish(set: &mut WriteSet, state: &PartitionState, join: &StoredJoin) {
     let partition = state.partition;
     let bytes = values::encode_partition_state(state);
@@ -273,13 +283,14 @@ fn finish(set: &mut WriteSet, state: &PartitionState, join: &StoredJoin) {
     }
 }
 
-/// The rows of both sides, in the order of their keys.
+/// Iterates over the local and staged rows together, in key order.
 struct Pairs<'a> {
     store: &'a dyn Store,
     source: PartitionState,
     staged: StagedRecords<'a>,
     next_staged: Option<(Bytes, Bytes)>,
-    /// The rows of the partition come in portions: those behind the last one are changed only when they were read.
+    /// Local rows are paged from the live store. This is safe because the join only changes rows
+    /// that it has already read.
     pages: Pages,
     page: VecDeque<(Bytes, Bytes)>,
 }
@@ -294,7 +305,7 @@ impl<'a> Pairs<'a> {
             pages: Pages::of(RowKey::partition_range(partition)),
             page: VecDeque::new(),
         };
-        // What says of the source what is in its rows comes before them.
+        // The source's state precedes its rows in the stream, so this call also loads the state.
         pairs.read_staged()?;
         Ok(pairs)
     }

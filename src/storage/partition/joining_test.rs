@@ -1,4 +1,5 @@
-//! Rows of another region come into a store that has its own: what is there then, and crashes at every write.
+//! Tests for merging another region's rows into a non-empty store, including a crash at every
+//! write.
 
 use std::sync::Arc;
 
@@ -15,7 +16,7 @@ use crate::storage::stopping_store::StoppingStore;
 
 const NOW: WallTime = WallTime::from_millis(5_000);
 
-/// What regions that have the same changes have in common.
+/// Returns the keys that must be identical in regions that have applied the same changes.
 fn common(store: &dyn Store) -> Keys {
     let is_common = |family: Family, key: &[u8]| match family {
         Family::Rows | Family::Names | Family::References => true,
@@ -23,7 +24,7 @@ fn common(store: &dyn Store) -> Keys {
         _ => false,
     };
     let mut keys = everything(store);
-    // A leaf without rows may have been written or not.
+    // An empty digest leaf can be either absent or stored as zeros.
     let says = |family: Family, value: &Bytes| family != Family::Meta || value.iter().any(|byte| *byte != 0);
     keys.retain(|(family, key), value| is_common(*family, key) && says(*family, value));
     keys
@@ -51,7 +52,7 @@ fn join(source: &Arc<dyn Store>, target: &Arc<dyn Store>) -> Result<(), Snapshot
     join_rows(target.as_ref(), PARTITION, &join)
 }
 
-/// Two regions that have some changes in common and others not, and one that has all of them.
+/// Two regions with overlapping sets of changes, and a reference region that has all changes.
 struct Regions {
     source: Arc<dyn Store>,
     target: Arc<dyn Store>,

@@ -1,4 +1,5 @@
-//! Loading a partition at start: its state, its digest, and the replay of log entries that are not in the rows yet.
+//! Loads a partition's state and digest at startup, and replays log entries that have not been
+//! applied to the rows.
 
 use std::ops::ControlFlow;
 
@@ -23,7 +24,7 @@ use crate::wire::keys::meta;
 use crate::wire::keys::usage::UsageKey;
 use crate::wire::values;
 
-/// Log entries replayed in one write.
+/// Maximum number of log entries replayed per write.
 const REPLAY_ENTRIES_MAX: usize = 256;
 
 #[derive(Debug, thiserror::Error)]
@@ -43,12 +44,14 @@ pub struct LoadedPartition {
     pub state: PartitionState,
     pub digest: Digest,
     pub usage: NamespaceUsage,
-    /// Log entries that were not in the rows and now are.
+    /// Number of log entries applied to the rows during loading.
     pub replayed_entries: u64,
 }
 
-/// Loads a partition and brings its rows up to its log. A snapshot whose installation a crash has interrupted, or rows whose joining
-/// it has, are there before anything is read; of a copy that is being given up nothing is there any more.
+/// Loads a partition and replays its unapplied log entries.
+///
+/// First completes any snapshot installation or row join that was interrupted by a crash. A replica
+/// that is being dropped loads as empty.
 pub fn load(
     store: &dyn Store,
     partition: PartitionId,
@@ -100,20 +103,21 @@ pub(super) fn read_usage(store: &dyn Store, partition: PartitionId) -> Result<Na
     Ok(usage)
 }
 
-/// Whether a partition has what the other regions had when the data folder was made (decision 0027). Nothing says so of those that
-/// always had it.
+/// Returns whether the partition has the data that the other regions held when the data directory
+/// was created (decision 0027). Partitions that never needed a resync have no flag and count as
+/// synced.
 pub fn is_filled(store: &dyn Store, partition: PartitionId) -> Result<bool, ReadError> {
     let filled = read_value(store, Family::Meta, &meta::filled(partition), meta::decode_filled)?;
     Ok(filled.unwrap_or(true))
 }
 
-/// Says so of one.
+/// Records whether a partition has completed its initial resync.
 pub fn set_filled(set: &mut WriteSet, partition: PartitionId, is_filled: bool) {
     let filled = meta::encode_filled(is_filled);
     set.put(Family::Meta, &meta::filled(partition), &filled);
 }
 
-/// Says so of all.
+/// Returns a write set that sets or clears the synced flag of every partition.
 pub fn all_filled(count: PartitionCount, is_filled: bool) -> WriteSet {
     let mut set = WriteSet::new();
     for partition in count.ids() {
@@ -122,7 +126,7 @@ pub fn all_filled(count: PartitionCount, is_filled: bool) -> WriteSet {
     set
 }
 
-/// Replays up to [`REPLAY_ENTRIES_MAX`] entries; false when there were none.
+/// Replays up to [`REPLAY_ENTRIES_MAX`] entries. Returns `false` if no entries were left.
 fn replay_some(
     loaded: &mut LoadedPartition,
     store: &dyn Store,

@@ -1,4 +1,4 @@
-//! Reading a partition's log: for shipping, relaying and forgetting.
+//! Reads a partition's log for shipping, relaying and truncation.
 
 use std::ops::ControlFlow;
 
@@ -12,10 +12,12 @@ use crate::storage::partition::rows::{ReadError, scan};
 use crate::wire::keys::log::{LogKey, LogSeqKey, decode_log_index};
 use crate::wire::values::{self, CommitHeader};
 
-/// Commits that are looked up one by one before the log is read in its order. Most that are wanted were made a moment ago: a search finds them in
-/// memory at once, and a scan would have to begin in all tables.
+/// Number of commits fetched by point lookup before switching to a sequential scan. Most requested
+/// commits are recent, so a lookup finds them in the memtable, whereas a scan has to seek in every
+/// table.
 const LOOKED_UP_MAX: usize = 8;
-/// So many entries of other replicas in a row, and the next commit is looked up instead.
+/// Number of consecutive entries from other replicas after which a scan switches back to point
+/// lookups.
 const PASSED_MAX: usize = 16;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -24,7 +26,8 @@ pub struct LogEntry {
     pub commit: Bytes,
 }
 
-/// Calls `take` with what forgetting has to know of the entries from `first` on, until it answers false or the log ends.
+/// Calls `take` with the truncation metadata of each entry starting at `first`, until it returns
+/// `false` or the log ends.
 pub fn marks_from(
     store: &dyn Store,
     partition: PartitionId,
@@ -47,10 +50,11 @@ pub fn marks_from(
     })
 }
 
-/// Calls `take` with the commits of the replica of `first` in the order of their seqs, from the first one that begins at
-/// or after `first`, until it breaks or the log has no more. What is forgotten meanwhile leaves a hole: `take` has to look.
+/// Calls `take` with one replica's commits in sequence order, starting at or after `first`, until
+/// it breaks or the log ends. Concurrent truncation can leave a gap, which `take` must detect.
 ///
-/// A backlog is read as the log has it: a step for each commit, instead of a search in all tables. Few entries of other replicas are read with it.
+/// A backlog is scanned sequentially, which costs one iterator step per commit instead of a lookup
+/// in every table. The scan reads few entries from other replicas.
 pub fn commits_from(
     store: &dyn Store,
     partition: PartitionId,
@@ -69,7 +73,7 @@ pub fn commits_from(
             }
             looked_up += 1;
             let Some(commit) = store.get(Family::Log, &LogKey { partition, index }.encode())? else {
-                // Forgotten since the index was read: so is everything before it.
+                // This entry and all earlier ones were truncated after the index was read.
                 return Ok(ControlFlow::Break(()));
             };
             let header = values::peek_commit(&commit)?;
@@ -93,7 +97,7 @@ pub fn commits_from(
             let commit = Bytes::copy_from_slice(commit);
             Ok(take(LogEntry { header, commit }))
         })?;
-        // The log has ended, or `take` has enough.
+        // The log ended or `take` stopped the scan.
         if passed < PASSED_MAX {
             return Ok(());
         }
@@ -109,7 +113,7 @@ mod tests {
     use crate::storage::MemoryStore;
     use crate::storage::partition::snapshot_test_kit::{PARTITION, Writer, put};
 
-    /// A log in which commits of us and eu stand in turns, so many in a row.
+    /// Builds a log with alternating runs of commits from `us` and `eu`, of the given lengths.
     fn log(runs: &[usize]) -> Arc<dyn Store> {
         let store: Arc<dyn Store> = Arc::new(MemoryStore::new());
         let mut here = Writer::new(Arc::clone(&store), PARTITION, "ap");

@@ -1,7 +1,7 @@
-//! A partition on disk: its rows as the model reads them, what it commits at once, and snapshots of all of it.
+//! On-disk partition storage: row access for the model, atomic entries, and snapshots.
 //!
-//! Invariant 2: log entries, rows, listing index, ledger, digest leaves and `applied_index` of an entry are in the same
-//! write set; after a crash all of them are there or none.
+//! Invariant 2: an entry's log entries, rows, listing index, conflict log, digest leaves and
+//! `applied_index` share one write set, so a crash preserves all of them or none.
 
 mod dropping;
 mod entry;

@@ -1,5 +1,6 @@
-//! Outcomes of writes with an idempotency key, as one entry looks them up, adds and forgets them. They go into its write set: an
-//! outcome is remembered exactly if what it tells of is there (invariant 2).
+//! Reads, adds and purges idempotency records while an entry is being built. The changes are part
+//! of the entry's write set, so an outcome is stored atomically with the write it describes
+//! (invariant 2).
 
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
@@ -16,15 +17,15 @@ use crate::storage::partition::rows::{ReadError, StoredRows, read_value, scan};
 use crate::wire::idempotency as stored;
 use crate::wire::keys::idempotency::{OutcomeKey, OutcomeTimeKey, tally};
 
-/// The outcomes of one partition as an entry will leave them.
+/// A partition's idempotency records, including the pending changes of one entry.
 pub(super) struct Outcomes<'a> {
     rows: &'a StoredRows<'a>,
-    /// How much is remembered, as it is stored and as it will be: in all, and for each [holder](IdempotencyScope::holder) of whom somebody
-    /// had to know.
+    /// The stored and updated tallies for the whole partition (`None`) and for each
+    /// [holder](IdempotencyScope::holder), loaded on demand.
     tallies: BTreeMap<Option<Namespace>, (IdempotencyTally, IdempotencyTally)>,
-    /// What the entry adds.
+    /// Records added by this entry.
     added: BTreeMap<IdempotencyScope, Remembered>,
-    /// The same, in order.
+    /// The added records in insertion order.
     decided: Vec<DecidedOutcome>,
     writes: WriteSet,
 }
@@ -40,8 +41,9 @@ impl<'a> Outcomes<'a> {
         }
     }
 
-    /// What was decided when the request was first sent; none if it never was, or is forgotten. However old it is: a clock that is
-    /// wrong must not make a request take effect twice.
+    /// Returns the outcome of the original request, or `None` if the key is new or has been purged.
+    ///
+    /// Ignores expiry, because a wrong clock must not cause a request to take effect twice.
     pub(super) fn recall(&self, scope: &IdempotencyScope) -> Result<Option<Remembered>, ReadError> {
         if let Some(added) = self.added.get(scope) {
             return Ok(Some(added.clone()));
@@ -49,7 +51,7 @@ impl<'a> Outcomes<'a> {
         Ok(self.read(scope)?.map(|(remembered, _)| remembered))
     }
 
-    /// How much is remembered in all, and for those who share room with a scope.
+    /// Returns the tallies for the whole partition and for the holder of `scope`.
     pub(super) fn tallies(&mut self, scope: &IdempotencyScope) -> Result<[IdempotencyTally; 2], ReadError> {
         let (_, all) = *self.tally(None)?;
         let (_, own) = *self.tally(Some(scope.holder()))?;
@@ -105,13 +107,13 @@ impl<'a> Outcomes<'a> {
         Ok(())
     }
 
-    /// Forgets those of the named outcomes that have expired.
+    /// Purges the records in `aged` that have expired.
     pub(super) fn forget(&mut self, aged: &[AgedOutcome], now: WallTime) -> Result<(), ReadError> {
         let expired = aged.iter().filter(|(at, _)| idempotency::is_expired(*at, now));
         for (at, scope) in expired {
             let (key, time_key) = self.keys(scope, *at);
             if let Some((remembered, size_bytes)) = self.read(scope)? {
-                // Another one has taken its place since it was looked for, and its time with it.
+                // The record and its time index key have been replaced since the scan.
                 if remembered.at != *at {
                     continue;
                 }
@@ -126,10 +128,11 @@ impl<'a> Outcomes<'a> {
         Ok(())
     }
 
-    /// Adds everything to what the entry writes, and gives what was decided.
+    /// Appends all changes to `writes` and returns the new outcomes.
     pub(super) fn write_into(self, writes: &mut WriteSet) -> Vec<DecidedOutcome> {
         writes.append(self.writes);
-        // Those that were only looked at others do not look at (invariant 18).
+        // Write only changed tallies, because followers do not load tallies that the leader merely
+        // read (invariant 18).
         let changed = self.tallies.iter().filter(|(_, (before, now))| before != now);
         for (holder, (_, now)) in changed {
             let key = tally(self.rows.partition, holder.as_ref());
@@ -141,7 +144,7 @@ impl<'a> Outcomes<'a> {
         self.decided
     }
 
-    /// The key of an outcome, and that of its place in the order of time.
+    /// Returns a record's primary key and its time index key.
     fn keys(&self, scope: &IdempotencyScope, at: WallTime) -> (Vec<u8>, Vec<u8>) {
         let (partition, scope) = (self.rows.partition, scope.clone());
         let time_key = OutcomeTimeKey {
@@ -152,9 +155,9 @@ impl<'a> Outcomes<'a> {
         (OutcomeKey { partition, scope }.encode(), time_key.encode())
     }
 
-    /// An outcome, and what it takes.
+    /// Reads a record and its stored size in bytes.
     fn read(&self, scope: &IdempotencyScope) -> Result<Option<(Remembered, u64)>, ReadError> {
-        // All times are equally long.
+        // Times have a fixed-width encoding, so any time yields the right key length.
         let (key, time_key) = self.keys(scope, WallTime::default());
         let Some(value) = self.rows.store.get(Family::Idempotency, &key)? else {
             return Ok(None);
@@ -175,7 +178,8 @@ pub fn outcome_bytes(
     Ok(tally.unwrap_or_default().bytes)
 }
 
-/// The oldest outcomes of a partition, as far as they have expired: one portion, found without reading any that have not.
+/// Returns one batch of the partition's oldest expired idempotency records. The scan stops at the
+/// first unexpired record.
 pub fn expired_outcomes(
     store: &dyn Store,
     partition: PartitionId,
@@ -185,7 +189,7 @@ pub fn expired_outcomes(
     let range = OutcomeTimeKey::range(partition);
     scan(store, Family::Idempotency, &range, |key, _| {
         let key = OutcomeTimeKey::decode(key)?;
-        // In the order of time: all behind the first that is younger are, too.
+        // Keys are ordered by time, so no record after the first unexpired one has expired.
         if !idempotency::is_expired(key.at, now) || expired.len() == limits::IDEMPOTENCY_SWEEP_MAX {
             return Ok(ControlFlow::Break(()));
         }
@@ -195,7 +199,7 @@ pub fn expired_outcomes(
     Ok(expired)
 }
 
-/// What one outcome takes, its two keys included.
+/// Returns the stored size of a record, including both of its keys.
 fn size_of_entry(key: &[u8], time_key: &[u8], value: &[u8]) -> u64 {
     (key.len() + time_key.len() + value.len()) as u64
 }

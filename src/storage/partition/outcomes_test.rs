@@ -1,4 +1,4 @@
-//! Remembered outcomes through entries over a store: repeats, expiry, limits, and that all of it is one write.
+//! Tests for idempotency records written through entries: retries, expiry, limits and atomicity.
 
 use std::sync::Arc;
 
@@ -36,7 +36,7 @@ impl Partition {
         }
     }
 
-    /// What clients are told, and how much was written.
+    /// Builds and writes an entry. Returns the client results and the number of store mutations.
     fn build(&mut self, now: WallTime, fill: impl FnOnce(&mut EntryBuilder<'_>)) -> (Results, usize) {
         let rows = StoredRows {
             store: self.store.as_ref(),
@@ -74,7 +74,7 @@ impl Partition {
         count
     }
 
-    /// How much is remembered, as counted and as found.
+    /// Returns the stored idempotency tally and the tally computed by a scan.
     fn tallies(&self) -> (IdempotencyTally, IdempotencyTally) {
         let rows = StoredRows {
             store: self.store.as_ref(),
@@ -198,7 +198,7 @@ fn a_sweep_that_was_planned_before_a_key_was_used_again_leaves_the_new_outcome()
     partition.submit(at(10), &[add("a", 1, 1)]);
     let now = at(DAY + 10);
     let expired = expired_outcomes(partition.store.as_ref(), PARTITION, now).unwrap();
-    // It was found twice, since it takes a moment until it is forgotten.
+    // Removal is asynchronous, so two sweeps can find the same record.
     for _ in 0..2 {
         let expired = expired.clone();
         partition.build(now, |builder| builder.forget_outcomes(expired, now).unwrap());

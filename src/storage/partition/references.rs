@@ -1,5 +1,5 @@
-//! Which rows refer to which chunks: an index of this node alone, in the same writes as the rows. Whoever looks after chunks finds there what
-//! is needed, and what nobody needs any more.
+//! The node-local index of references from rows to chunks, written atomically with the rows. Chunk
+//! maintenance uses it to distinguish live chunks from garbage.
 
 use crate::model::mutation::{self, Mutation};
 use crate::model::object::ChunkId;
@@ -10,8 +10,9 @@ use crate::wire::keys::references::{ReferenceKey, Referrer};
 use crate::wire::keys::row::RowKey;
 use crate::wire::values;
 
-/// Brings the index to where a row is another one. Gives the chunks that it did not refer to before. Only for types that
-/// [have chunks](crate::model::record::RecordType::has_chunks).
+/// Updates the index for a row that changes from `before` to `after`, and returns the newly
+/// referenced chunks. Applies only to types that [have
+/// chunks](crate::model::record::RecordType::has_chunks).
 pub(super) fn refer(
     set: &mut WriteSet,
     row_key: &[u8],
@@ -21,7 +22,8 @@ pub(super) fn refer(
     let [before, after] = [before, after].map(|row| row.map(chunks_of).unwrap_or_default());
     for chunk in before.difference(&after) {
         set.delete(Family::References, &ReferenceKey::of_row(chunk, row_key));
-        // It is unused from now on at the earliest. Whoever has looked just before it was needed may have noted another time since.
+        // Restart the grace period. A scan that raced with the creation of this reference may have
+        // recorded an earlier unused-since time.
         set.delete(Family::References, &key_of(*chunk, Referrer::Nobody));
     }
     let new: Vec<ChunkId> = after.difference(&before).copied().collect();
@@ -34,8 +36,10 @@ pub(super) fn refer(
     new
 }
 
-/// A stored row, if it is of a type that refers to chunks. One that is damaged refers to none: the chunks that it had named stay, until
-/// somebody finds that there is no such row.
+/// Decodes a stored row if its type can reference chunks.
+///
+/// Returns `None` for a corrupt row. Its chunks are then retained until a later check finds that
+/// the row no longer exists.
 pub(super) fn decode_referring(key: &RowKey, row: &[u8]) -> Option<Row> {
     let record_type = key.row.record.record_type;
     let decode = || values::decode_row(record_type, row).ok();

@@ -1,5 +1,5 @@
-//! What an entry writes of the rows that it changes: these, what they refer to, their leaves of the digest, their listing entries, and what
-//! namespaces take.
+//! Writes the rows that an entry changes, together with their chunk references, digest leaves,
+//! listing entries and namespace usage.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -19,16 +19,16 @@ use crate::wire::keys::row::RowKey;
 use crate::wire::keys::usage::UsageKey;
 use crate::wire::values;
 
-/// What is made right of damages on this node.
+/// Pending repairs of local corruption.
 #[derive(Default)]
 pub(super) struct Repairs {
-    /// Rows that take the place of damaged ones: digest and usage have them already.
+    /// Rows that replace corrupt rows. The digest and the usage already account for them.
     pub(super) rows: BTreeSet<RowId>,
-    /// Leaves whose rows are right and whose sum is not.
+    /// Digest leaves with correct rows but an incorrect sum.
     pub(super) sums: Vec<Damage>,
 }
 
-/// Puts rows and what depends on them into the write set of an entry.
+/// Adds rows and their derived data to an entry's write set.
 pub(super) struct RowWriter<'a> {
     partition: PartitionId,
     writes: &'a mut WriteSet,
@@ -44,8 +44,8 @@ impl<'a> RowWriter<'a> {
         }
     }
 
-    /// Writes the rows that change, what they refer to, and the leaves of the digest that they are in. Gives the records of the store's own
-    /// namespace, and the chunks that came new.
+    /// Writes the changed rows, their chunk references and their digest leaves. Returns the changed
+    /// system records and the newly referenced chunks.
     pub(super) fn put_rows(
         &mut self,
         rows: &BTreeMap<RowId, Exchange<Row>>,
@@ -94,7 +94,7 @@ impl<'a> RowWriter<'a> {
         (system_records, chunks)
     }
 
-    /// Writes the listing entries that change, each to where it belongs.
+    /// Writes the changed listing entries, moving them if they become hidden or visible.
     pub(super) fn put_names(&mut self, summaries: &BTreeMap<RecordId, Exchange<Summary>>) {
         for (record, Exchange { before, after }) in summaries {
             if before == after {
@@ -117,7 +117,7 @@ impl<'a> RowWriter<'a> {
         }
     }
 
-    /// Writes what namespaces take, of those that take another amount than before.
+    /// Writes and returns the usage of each namespace whose usage changed.
     pub(super) fn put_usage(self, before: &NamespaceUsage) -> NamespaceUsage {
         let changed = self.usage.applied_to(before);
         for (namespace, usage) in &changed {

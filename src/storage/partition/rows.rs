@@ -1,4 +1,4 @@
-//! Rows and summaries of one partition, read from the store and decoded.
+//! Reads and decodes a partition's rows and summaries.
 
 use std::ops::ControlFlow;
 
@@ -26,7 +26,7 @@ pub enum ReadError {
     Decode(#[from] DecodeError),
 }
 
-/// What stands under a key, decoded.
+/// Reads and decodes the value stored under `key`.
 pub fn read_value<T>(
     store: &dyn Store,
     family: Family,
@@ -37,7 +37,7 @@ pub fn read_value<T>(
     Ok(bytes.map(|bytes| decode(&bytes)).transpose()?)
 }
 
-/// As [`Store::scan`], for visitors that decode: the first error ends it.
+/// Like [`Store::scan`], but with a fallible visitor. Stops at the first error.
 pub fn scan(
     store: &dyn Store,
     family: Family,
@@ -56,7 +56,7 @@ pub fn scan(
 
 type Portion = Option<Vec<(Bytes, Bytes)>>;
 
-/// What is still to be read of a range that is read in portions.
+/// A cursor for reading a key range page by page. Holds the unread part of the range.
 #[derive(Debug)]
 pub(super) struct Pages(pub(super) Option<KeyRange>);
 
@@ -69,12 +69,12 @@ impl Pages {
         self.0.is_some()
     }
 
-    /// The next portion of what a view has; none when all was read.
+    /// Reads the next page from `view`. Returns `None` once the range is exhausted.
     pub(super) fn next_of(&mut self, view: &dyn StoreView, family: Family) -> Result<Portion, StoreError> {
         self.next(|range| view.page(family, &range.from, &range.to, limits::PAGE_BYTES))
     }
 
-    /// The same, of what the store has by then.
+    /// Reads the next page from the live store. Returns `None` once the range is exhausted.
     pub(super) fn next_stored(&mut self, store: &dyn Store, family: Family) -> Result<Portion, StoreError> {
         self.next(|range| {
             let mut page = PageBuilder::new(limits::PAGE_BYTES);
@@ -92,7 +92,7 @@ impl Pages {
         let Some(range) = &mut self.0 else { return Ok(None) };
         let page = read(range)?;
         match page.entries.last().filter(|_| !page.is_last) {
-            // From the least key behind the last one on.
+            // Continue at the smallest key after the last one read.
             Some((last, _)) => range.from = [&last[..], &[0]].concat(),
             None => self.0 = None,
         }

@@ -1,6 +1,7 @@
-//! Reads all rows of a partition and holds them against its digest, as of one moment.
+//! Verifies all rows of a partition against its digest, using a point-in-time view.
 //!
-//! All calls block on the disk: make them through [`BlockingWork`](crate::ports::blocking::BlockingWork), one at a time.
+//! All calls block on disk I/O. Run them one at a time through
+//! [`BlockingWork`](crate::ports::blocking::BlockingWork).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::ControlFlow;
@@ -21,23 +22,23 @@ use crate::wire::keys::meta;
 use crate::wire::keys::row::RowKey;
 use crate::wire::values;
 
-/// A partition that is being read.
+/// An in-progress scrub of one partition.
 pub struct Scrub {
     view: Box<dyn StoreView>,
     partition: PartitionId,
-    /// Which changes are in the rows.
+    /// The version vector of the rows.
     pub vector: VersionVector,
     hasher: RowHasher,
-    /// As it was kept when rows were written.
+    /// The stored digest, which was updated as rows were written.
     pub digest: Digest,
     found: Digest,
     pages: Pages,
-    /// How many were read so far.
+    /// Number of rows read so far.
     pub rows: u64,
 }
 
 impl Scrub {
-    /// The partition as it is now.
+    /// Starts a scrub of the partition's current contents.
     pub fn open(store: &dyn Store, partition: PartitionId) -> Result<Self, ReadError> {
         let view = store.view()?;
         let state = view.get_all(Family::Meta, vec![meta::partition_state(partition).to_vec()])?;
@@ -64,7 +65,7 @@ impl Scrub {
         })
     }
 
-    /// Reads some more rows; false when there are none left.
+    /// Reads one page of rows. Returns `false` when no rows remain.
     pub fn read_some(&mut self) -> Result<bool, ReadError> {
         let page = self.pages.next_of(self.view.as_ref(), Family::Rows)?;
         for (key, row) in page.into_iter().flatten() {
@@ -79,7 +80,8 @@ impl Scrub {
         Ok(self.pages.has_more())
     }
 
-    /// What does not agree, when all rows were read.
+    /// Returns the leaves whose rows do not match the stored digest. Valid only after all rows have
+    /// been read.
     pub fn damages(&self) -> Vec<Damage> {
         let differing = self.digest.differing_leaves(&self.found);
         let damage = |leaf| Damage {
@@ -89,7 +91,7 @@ impl Scrub {
         differing.map(damage).collect()
     }
 
-    /// The rows that fall into some leaves. Reads all of them once more.
+    /// Returns the rows that belong to `leaves`. Rescans the whole partition.
     pub fn rows_in(&self, leaves: &BTreeSet<LeafId>) -> Result<EncodedRows, ReadError> {
         let mut pages = Pages::of(RowKey::partition_range(self.partition));
         let mut rows = EncodedRows::new();
@@ -101,8 +103,10 @@ impl Scrub {
     }
 }
 
-/// A counter in each leaf that has one. Who adds to a counter writes the total that he has read, and all regions take it over: that they agree
-/// does not prove that the row was not damaged then.
+/// Returns the key of one counter row for each leaf that contains a counter.
+///
+/// An increment writes a total based on the row it read, and all regions adopt that total. Matching
+/// values across regions therefore do not prove that the row was intact at the time.
 pub fn counters_in(rows: &EncodedRows) -> BTreeMap<LeafId, Bytes> {
     let hasher = RowHasher::default();
     let is_counter = |key: &&Bytes| {
@@ -113,7 +117,8 @@ pub fn counters_in(rows: &EncodedRows) -> BTreeMap<LeafId, Bytes> {
     counters.map(|key| (hasher.leaf(key), key.clone())).collect()
 }
 
-/// The encoded keys of all rows that the changes between two vectors are for; none if the log does not have all of these any more.
+/// Returns the encoded keys of all rows changed between two version vectors, or `None` if the log
+/// no longer has all of the changes.
 pub fn rows_changed(
     store: &dyn Store,
     partition: PartitionId,
@@ -124,7 +129,7 @@ pub fn rows_changed(
     for last in upto.iter() {
         let (replica, mut seq) = (last.replica, since.get(&last.replica) + 1);
         let mut failure = None;
-        // `<=`: the last change is one of them.
+        // `<=`: the range includes the last change.
         if seq <= last.seq {
             commits_from(store, partition, Dot { replica, seq }, |entry| {
                 match values::decode_commit(&entry.commit) {

@@ -1,4 +1,4 @@
-//! Rows that change behind the store's back are found, and made right with those of another region.
+//! Tests that scrubbing detects silently corrupted rows and repairs them from another region.
 
 use std::sync::Arc;
 
@@ -48,7 +48,7 @@ fn write(store: &dyn Store, key: &[u8], row: Option<&[u8]>) {
     store.write(&[set], Durability::Synced).unwrap();
 }
 
-/// What is written to repair rows.
+/// Builds the entry that applies `repairs`.
 fn repaired(store: &dyn Store, repairs: Vec<Repair>) -> BuiltEntry {
     let hasher = RowHasher::default();
     let mut loaded = load(store, PARTITION, &hasher, NOW).unwrap();
@@ -132,7 +132,7 @@ fn of_the_rows_that_are_compared_only_those_travel_that_differ() {
     let theirs = all_rows(&scrub(there.as_ref()));
     let (bytes, found) = ask().unwrap();
     assert_eq!(found, theirs);
-    // Two rows, and 30 bytes for each leaf.
+    // Two rows plus 30 bytes per leaf.
     assert!(bytes < 5_000, "{bytes}");
 
     let (key, _) = theirs.last_key_value().unwrap();
@@ -140,7 +140,8 @@ fn of_the_rows_that_are_compared_only_those_travel_that_differ() {
     assert!(ask().is_err(), "rows from a corrupt source must be rejected");
 }
 
-/// A partition with its share of a million registers of 256 bytes, of which one may be another.
+/// Builds one of 64 partitions that together hold a million 256-byte registers. Optionally alters
+/// one row.
 fn share_of_a_million(has_odd_row: bool) -> Arc<dyn Store> {
     let store: Arc<dyn Store> = Arc::new(MemoryStore::new());
     Writer::new(Arc::clone(&store), PARTITION, "us").write(&[put(0, 256)]);

@@ -1,12 +1,16 @@
-//! Puts a staged snapshot into the place of what a partition has, in steps that a crash may fall between.
+//! Replaces a partition's contents with a staged snapshot, in crash-safe steps.
 //!
-//! It begins with the mark that all chunks are staged and were looked at. From there it is a function of what is staged: all of
-//! the partition goes, all that is staged comes, and then what is staged goes, the mark with it. Only the last write has an
-//! fsync: what a crash leaves is a prefix, so that nothing goes before the mark is there, and the mark goes only when
-//! everything before it has come. As long as it is there, the steps are done again, from the first.
+//! Installation starts with a marker recording that all chunks are staged and validated. From then
+//! on, the result depends only on the staged data: the old contents are deleted, the staged records
+//! are written, and the staged data is deleted along with the marker.
 //!
-//! Each step may find what an earlier attempt has left. Listing entries and references to chunks are found through the rows, of the
-//! partition's old content and of the new one alike, so they go before the rows, and come after them.
+//! Only the last write is fsynced. A crash preserves a prefix of the writes, so nothing is deleted
+//! before the marker exists, and the marker disappears only once everything else is written. While
+//! the marker exists, recovery repeats all steps.
+//!
+//! Each step tolerates data left by an earlier attempt. Listing entries and chunk references, both
+//! old and new, are located through the rows, so they are deleted before the rows and written after
+//! them.
 
 use crate::model::ids::{PartitionCount, PartitionId};
 use crate::model::limits;
@@ -22,8 +26,8 @@ use crate::wire::keys::row::RowKey;
 use crate::wire::keys::staging::Staged;
 use crate::wire::snapshot::Section;
 
-/// Finishes the installations and joins that a crash has interrupted. To be called at a node's start, before anything is read
-/// that partitions share.
+/// Completes snapshot installations and joins that were interrupted by a crash. Must be called at
+/// startup, before reading any data shared between partitions.
 pub fn finish_installs(store: &dyn Store, count: PartitionCount) -> Result<(), SnapshotError> {
     let mut partitions = count.ids();
     partitions.try_for_each(|partition| {
@@ -32,7 +36,7 @@ pub fn finish_installs(store: &dyn Store, count: PartitionCount) -> Result<(), S
     })
 }
 
-/// Finishes the installation of a snapshot if it was begun, and says whether it was.
+/// Completes an interrupted snapshot installation. Returns whether one was in progress.
 pub fn finish_install(store: &dyn Store, partition: PartitionId) -> Result<bool, SnapshotError> {
     let progress = read_progress(store, partition)?;
     if !progress.is_some_and(|progress| progress.is_installing) {
@@ -43,7 +47,7 @@ pub fn finish_install(store: &dyn Store, partition: PartitionId) -> Result<bool,
     Ok(true)
 }
 
-/// Does all steps, when the mark that they are to be done was written.
+/// Runs all installation steps. The installation marker must already be written.
 pub(super) fn install(store: &dyn Store, partition: PartitionId) -> Result<(), SnapshotError> {
     let mut removal = Removal::of(partition);
     while let Some(set) = removal.step(store)? {
@@ -57,7 +61,7 @@ pub(super) fn install(store: &dyn Store, partition: PartitionId) -> Result<(), S
             let row = decode_referring(&RowKey::decode(&record.key)?, &record.value);
             refer(&mut set, &record.key, None, row.as_ref());
         }
-        // `>=`: so many bytes at once are meant.
+        // `>=`: flush as soon as the batch reaches the limit.
         if set.size_bytes() >= limits::SNAPSHOT_CHUNK_BYTES {
             store.write(&[std::mem::take(&mut set)], Durability::Deferred)?;
         }

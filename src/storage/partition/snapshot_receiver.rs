@@ -1,9 +1,12 @@
-//! The receiving side of a snapshot: chunks are staged until all have come and are in order, and only then take the place of
-//! what the partition has.
+//! The receiving side of a snapshot transfer. Chunks are staged, and replace the partition's
+//! contents only once the snapshot is complete and valid.
 //!
-//! All calls block on the disk: make them through [`BlockingWork`](crate::ports::blocking::BlockingWork), one at a time. Chunks
-//! are written without an fsync: what a crash leaves of them is a prefix, from which [`SnapshotReceiver::begin`] goes on. After an
-//! error of the store drop the receiver and begin again; nothing that was staged is lost by that.
+//! All calls block on disk I/O. Run them one at a time through
+//! [`BlockingWork`](crate::ports::blocking::BlockingWork).
+//!
+//! Chunks are written without an fsync. A crash preserves a prefix of them, from which
+//! [`SnapshotReceiver::begin`] resumes. After a store error, drop the receiver and create a new
+//! one. No staged data is lost.
 
 use std::sync::Arc;
 
@@ -23,7 +26,7 @@ use crate::wire::snapshot::{
 pub enum SnapshotError {
     #[error(transparent)]
     Store(#[from] StoreError),
-    /// Bytes are not a chunk, or what is staged is not what was written.
+    /// A received chunk is malformed, or staged data is corrupt.
     #[error(transparent)]
     Decode(#[from] DecodeError),
     #[error("received a chunk of {found:?} for partition {partition}, expected {expected:?}")]
@@ -32,27 +35,27 @@ pub enum SnapshotError {
         partition: PartitionId,
         expected: SnapshotId,
     },
-    /// A chunk is missing before this one, or it comes after the last.
+    /// An earlier chunk is missing, or the snapshot has already ended.
     #[error("received chunk {found}, expected chunk {expected}")]
     OutOfOrder { found: u32, expected: u32 },
-    /// A chunk does not follow those before it: something was changed on the way.
+    /// A chunk does not continue the hash chain, so data was altered in transit.
     #[error("chunk {number} does not match the hash chain of the preceding chunks")]
     Broken { number: u32 },
     #[error("the snapshot is incomplete: chunk {expected} is missing")]
     Incomplete { expected: u32 },
-    /// All chunks have come, and they are not a snapshot of the partition. They were thrown away.
+    /// All chunks arrived but do not form a valid snapshot of the partition. They were discarded.
     #[error("the snapshot is inconsistent")]
     Contradiction(#[from] Contradiction),
 }
 
-/// The chunks of one snapshot that have come.
+/// Tracks the chunks received for one snapshot.
 #[derive(Debug)]
 pub(super) struct ChunksTaken {
     partition: PartitionId,
     snapshot: SnapshotId,
-    /// The number of the chunk that is due.
+    /// The next expected chunk number.
     next: u32,
-    /// Up to that before it.
+    /// The hash chain over the chunks received so far.
     chain: Chain,
     pub(super) end: Option<SnapshotEnd>,
 }
@@ -68,7 +71,8 @@ impl ChunksTaken {
         }
     }
 
-    /// Whether a chunk is the one that is due; false when it has come before.
+    /// Returns `true` for the next expected chunk and `false` for a duplicate. Fails for any other
+    /// chunk.
     pub(super) fn is_due(&self, chunk: &Chunk) -> Result<bool, SnapshotError> {
         if (chunk.snapshot, chunk.partition) != (self.snapshot, self.partition) {
             return Err(SnapshotError::Another {
@@ -109,8 +113,8 @@ pub struct SnapshotReceiver {
 }
 
 impl SnapshotReceiver {
-    /// Begins, or goes on where it was if chunks of this snapshot are staged. Those of another one are thrown away; an
-    /// installation that a crash has interrupted is finished first.
+    /// Starts receiving a snapshot, or resumes if some of its chunks are already staged. First
+    /// completes any interrupted installation and discards staged chunks of other snapshots.
     pub fn begin(store: Arc<dyn Store>, place: Place, snapshot: SnapshotId) -> Result<Self, SnapshotError> {
         let partition = place.partition;
         finish_install(store.as_ref(), partition)?;
@@ -148,12 +152,14 @@ impl SnapshotReceiver {
         Ok(())
     }
 
-    /// The number of the chunk that is due; none when all have come, and [`Self::finish`] can be called.
+    /// Returns the next expected chunk number, or `None` once all chunks have arrived and
+    /// [`Self::finish`] can be called.
     pub fn due(&self) -> Option<u32> {
         self.taken.end.is_none().then_some(self.taken.next)
     }
 
-    /// Stages a chunk, and says which one is due then. One that is there already changes nothing, nor does one that is refused.
+    /// Stages a chunk and returns the next expected chunk number. Duplicate and rejected chunks
+    /// have no effect.
     pub fn take(&mut self, bytes: &[u8]) -> Result<Option<u32>, SnapshotError> {
         let chunk = decode_chunk(bytes)?;
         if self.taken.is_due(&chunk)? {
@@ -170,13 +176,16 @@ impl SnapshotReceiver {
         Ok(self.due())
     }
 
-    /// Looks at all that has come, and puts it into the place of what the partition has. When this returns it is durable.
+    /// Validates the staged snapshot and replaces the partition's contents with it. The result is
+    /// durable on return.
     ///
-    /// Nobody may read or write the partition meanwhile, or hold a write set of it that is not durable; afterwards all that
-    /// is kept in memory of it must be read again: state, digest, vote of its group, configurations of namespaces.
+    /// The caller must have exclusive access to the partition, with no write sets that are not yet
+    /// durable. Afterward it must reload all in-memory data: the state, the digest, the Raft vote
+    /// and the namespace configurations.
     ///
-    /// After an error of the store the installation may have begun: it ends with the next [`SnapshotReceiver::begin`],
-    /// [`finish_install`] or [`load`](super::load()) of the partition, before which nobody may read it.
+    /// A store error may leave the installation incomplete. The partition must then not be read
+    /// until the next [`SnapshotReceiver::begin`], [`finish_install`] or [`load`](super::load())
+    /// has completed it.
     pub fn finish(self) -> Result<(), SnapshotError> {
         let Some(end) = self.taken.end else {
             let expected = self.taken.next;
@@ -190,12 +199,14 @@ impl SnapshotReceiver {
             return Err(contradiction.into());
         }
         self.put_progress(&mut set, true);
-        // Without an fsync: what a crash leaves is a prefix, in which nothing is removed or put without this mark.
+        // No fsync is needed: a crash preserves a prefix of the writes, so no installation step
+        // survives without this marker.
         store.write(&[set], Durability::Deferred)?;
         install(store, partition)
     }
 
-    /// What is wrong with the staged records, if anything is: they were in order when they came, but not yet looked at.
+    /// Validates the staged records. Only the chunk order and the hash chain were checked on
+    /// arrival.
     fn inspect(&self, end: &SnapshotEnd) -> Result<Result<(), Contradiction>, SnapshotError> {
         let mut inspection = Inspection::new(self.place);
         let mut staged = StagedRecords::new(self.store.as_ref(), self.place.partition, Staged::Snapshot);
@@ -221,13 +232,13 @@ pub(super) fn read_progress(
     Ok(read_value(store, Family::Staging, &key, decode_progress)?)
 }
 
-/// All that is staged of a partition's snapshot or rows goes, how far it is as well.
+/// Deletes a partition's staged snapshot or staged rows, including the progress marker.
 pub(super) fn remove_staged(set: &mut WriteSet, partition: PartitionId, staged: Staged) {
     let range = staging::staged_range(partition, staged);
     set.delete_range(Family::Staging, &range.from, &range.to);
 }
 
-/// The records in the staged chunks of a partition, one after the other.
+/// Iterates over the records in a partition's staged chunks.
 pub(super) struct StagedRecords<'a> {
     store: &'a dyn Store,
     next: ChunkKey,

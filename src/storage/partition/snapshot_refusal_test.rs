@@ -1,4 +1,5 @@
-//! What is refused of a snapshot that another node has made up: records that contradict the digest, the count, or each other.
+//! Tests that a forged snapshot is rejected if its records are inconsistent with the digest, the
+//! record count or each other.
 
 use bytes::{Bytes, BytesMut};
 
@@ -13,7 +14,8 @@ use crate::wire::snapshot::{
     push_record,
 };
 
-/// Chunks of records that `change` makes of those of a partition, in a chain of their own.
+/// Applies `change` to a partition's snapshot records and re-encodes them as chunks with a valid
+/// hash chain.
 fn forged(store: &dyn Store, change: impl FnOnce(&mut Vec<Record>, &mut SnapshotEnd)) -> Vec<Bytes> {
     let (mut reader, mut records, mut end) = (RecordReader::default(), Vec::new(), None);
     for chunk in chunks_of(store) {
@@ -34,7 +36,7 @@ fn forged(store: &dyn Store, change: impl FnOnce(&mut Vec<Record>, &mut Snapshot
     chained(stream.freeze(), end)
 }
 
-/// One chunk with this stream, and the end.
+/// Encodes `stream` as one chunk, followed by the end chunk.
 fn chained(stream: Bytes, end: SnapshotEnd) -> Vec<Bytes> {
     let contents = [ChunkContent::Records(stream), ChunkContent::End(end)];
     let mut chain = Chain::start(PARTITION, SNAPSHOT);
@@ -88,7 +90,7 @@ fn records_that_do_not_fit_the_digest_or_the_count_are_thrown_away_before_they_s
     let changed_row = refusal_of(|records, _| {
         let place = position(records, section);
         let mut value = records[place].value.to_vec();
-        // In what the register shows.
+        // Flip a bit in the register's payload.
         let middle = value.len() / 2;
         value[middle] ^= 1;
         records[place].value = value.into();
@@ -176,7 +178,7 @@ fn keys_of_another_partition_are_refused_in_every_section() {
             _ => assert_eq!(refusal, Contradiction::Misplaced { section }),
         }
     }
-    // A row under this partition's number whose record belongs to another one.
+    // The row key has this partition's prefix, but the record hashes to another partition.
     let section = Section::Row;
     let refusal = refusal_of(|records, _| {
         let place = position(records, section);

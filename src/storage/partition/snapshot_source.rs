@@ -1,8 +1,12 @@
-//! The sending side of a snapshot: one partition as of one moment, as chunks.
+//! The sending side of a snapshot transfer. Splits a point-in-time view of one partition into
+//! chunks.
 //!
-//! All calls block on the disk: make them through [`BlockingWork`](crate::ports::blocking::BlockingWork), one at a time. A
-//! source holds a view of the store, of which there are few and which ends after some minutes; drop it as soon as the last
-//! chunk has arrived. In memory are one page of keys and one chunk, unless a single row is larger.
+//! All calls block on disk I/O. Run them one at a time through
+//! [`BlockingWork`](crate::ports::blocking::BlockingWork).
+//!
+//! A source holds a store view. Views are limited in number and expire after a few minutes, so drop
+//! the source as soon as the last chunk is delivered. Memory use is one page of keys and one chunk,
+//! unless a single row is larger.
 
 use std::collections::BTreeSet;
 
@@ -32,8 +36,8 @@ use crate::wire::values::{decode_partition_state, encode_partition_state};
 
 #[derive(Debug, thiserror::Error)]
 pub enum SourceError {
-    /// The partition could not be read. After [`StoreError::ViewEnded`](crate::ports::store::StoreError) only another
-    /// snapshot helps.
+    /// The partition could not be read. After
+    /// [`StoreError::ViewEnded`](crate::ports::store::StoreError), a new snapshot is required.
     #[error(transparent)]
     Read(#[from] ReadError),
     #[error("chunk {number} was requested, but the snapshot has {chunks} chunks")]
@@ -46,38 +50,39 @@ pub struct SentChunk {
     pub is_last: bool,
 }
 
-/// What another region gets: rows, and which changes are in them.
+/// The sections sent to another region: the rows, their digest and the state with their version
+/// vector.
 const SECTIONS_OF_ROWS: [Section; 3] = [Section::State, Section::Digest, Section::Row];
 
-/// A partition as of one moment.
+/// A point-in-time snapshot of a partition, read in chunks.
 pub struct SnapshotSource {
     view: Box<dyn StoreView>,
     partition: PartitionId,
     id: SnapshotId,
     applied: StoredApplied,
     vector: VersionVector,
-    /// What is in it, in order.
+    /// The sections to send, in order.
     sections: &'static [Section],
     wanted: WantedRows,
     hasher: RowHasher,
-    /// Of records in a chunk.
+    /// Maximum number of record bytes per chunk.
     chunk_bytes: usize,
     progress: Progress,
-    /// The chunk given last: it may be lost on the way.
+    /// The most recent chunk, cached for retransmission.
     last: Option<SentChunk>,
 }
 
-/// How far the reading is: a function of the view and of the number of chunks.
+/// The read position. Fully determined by the view and the number of chunks produced.
 struct Progress {
-    /// What is still to be read, in order.
+    /// The remaining sections, in order.
     sections: &'static [Section],
-    /// What is left of the first of them.
+    /// The unread part of the current section.
     pages: Pages,
-    /// The record of the last row.
+    /// The record that the previous row belongs to.
     record: Option<RecordId>,
-    /// Hashes of known rows that are here as well.
+    /// Hashes of the receiver's rows that were also found locally.
     met: BTreeSet<u64>,
-    /// Records that are in no chunk yet.
+    /// Encoded records that have not been put into a chunk yet.
     stream: BytesMut,
     /// The number of the next chunk.
     number: u32,
@@ -102,14 +107,15 @@ impl Progress {
     }
 }
 
-/// Of the first of some sections. Listing entries have none: they come with the rows.
+/// Returns a cursor over the first of `sections`. It is empty for listing entries, which are sent
+/// with the rows.
 fn pages_of(sections: &[Section], partition: PartitionId) -> Pages {
     let first = sections.first();
     Pages(first.and_then(|section| range_of(*section, partition)))
 }
 
 impl SnapshotSource {
-    /// The partition as it is now. `id` is drawn by the caller, for this snapshot alone.
+    /// Opens a snapshot of the partition's current contents. `id` must be unique to this snapshot.
     pub fn open(store: &dyn Store, partition: PartitionId, id: SnapshotId) -> Result<Self, ReadError> {
         Self::open_with(store, partition, id, limits::SNAPSHOT_CHUNK_BYTES)
     }
@@ -147,25 +153,26 @@ impl SnapshotSource {
         &self.vector
     }
 
-    /// With what another region needs, and no more. To be said before the first chunk.
+    /// Restricts the snapshot to the data that another region needs. Must be called before the
+    /// first chunk is read.
     pub fn for_another_region(mut self, wanted: WantedRows) -> Self {
         (self.sections, self.wanted) = (&SECTIONS_OF_ROWS, wanted);
         self.progress = Progress::start(self.partition, self.id, self.sections);
         self
     }
 
-    /// Up to which raft entry it is, and the members as of then.
+    /// Returns the last Raft entry included in the snapshot, and the membership at that entry.
     pub fn applied(&self) -> &StoredApplied {
         &self.applied
     }
 
-    /// The chunk of this number. The next one is read, the one given last is kept; any other is found by reading
-    /// everything before it once more.
+    /// Returns chunk `number`. The next chunk and the most recent chunk are cheap. Any other chunk
+    /// requires reading all chunks before it.
     pub fn chunk(&mut self, number: u32) -> Result<SentChunk, SourceError> {
         if let Some(last) = &self.last
             && number < self.progress.number
         {
-            // The one given last is the one before the next.
+            // `progress.number` is the next chunk, so the cached chunk is one less.
             if number == self.progress.number - 1 {
                 return Ok(last.clone());
             }
@@ -185,7 +192,8 @@ impl SnapshotSource {
         }
     }
 
-    /// Reads some rows. Gives the next chunk when all of it was read: whoever must give way to others can do so in between.
+    /// Performs one step of reading and returns the next chunk once it is complete. This lets the
+    /// caller yield between steps.
     pub fn advance(&mut self) -> Result<Option<SentChunk>, SourceError> {
         match self.read_ahead()? {
             true => Ok(None),
@@ -193,7 +201,7 @@ impl SnapshotSource {
         }
     }
 
-    /// Whether there was something to read for the next chunk.
+    /// Reads a page if the next chunk needs more data. Returns whether it did.
     fn read_ahead(&mut self) -> Result<bool, ReadError> {
         let is_full = self.progress.stream.len() >= self.chunk_bytes;
         if is_full || self.progress.sections.is_empty() {
@@ -270,7 +278,7 @@ impl SnapshotSource {
                 }
                 Section::Row if !self.is_wanted(|| self.hasher.leaf(key)) => continue,
                 Section::Row if self.is_known(key, value) => {
-                    // Whoever has it counts it, too.
+                    // The receiver already has this row and includes it in its count.
                     self.progress.records += 1;
                     continue;
                 }
@@ -295,9 +303,9 @@ impl SnapshotSource {
         known.contains(&hash) && self.progress.met.insert(hash)
     }
 
-    /// Rows, and behind the first of each record its listing entry.
+    /// Appends rows. The first row of each record is followed by the record's listing entry.
     fn push_rows(&mut self, page: &[(Bytes, Bytes)]) -> Result<(), ReadError> {
-        // By row: how many keys its listing entry may have.
+        // For each row, the number of candidate keys for its listing entry.
         let (mut places, mut name_keys) = (Vec::with_capacity(page.len()), Vec::new());
         for (key, _) in page {
             let RowKey { row, .. } = RowKey::decode(key)?;
@@ -313,7 +321,7 @@ impl SnapshotSource {
         for ((key, value), places) in page.iter().zip(places) {
             self.push(Section::Row, key, value);
             for (name, summary) in names.by_ref().take(places) {
-                // A deleted register has a row and is not listed.
+                // A deleted register has a row but no listing entry.
                 if let Some(summary) = summary {
                     self.push(Section::Name, &name, &summary);
                 }

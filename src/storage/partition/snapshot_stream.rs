@@ -1,9 +1,10 @@
-//! Which keys make up a partition, in which order a snapshot has them, and to which partition a key belongs.
+//! Defines the keys that make up a partition and their order in a snapshot, and validates received
+//! records.
 //!
-//! Two families have keys that do not begin with the partition. Listing entries follow from the rows, since each record that
-//! is listed has rows: the first row of a record is followed by its listing entry. So nothing of other partitions is read, and
-//! no listing entry is ever there without a row that leads to it. Of the ledger all is read, and what others have lost is
-//! left out.
+//! Two families have keys without a partition prefix. Listing entries are located through the rows:
+//! every listed record has rows, and its listing entry follows its first row. This avoids reading
+//! other partitions' entries and ensures that every listing entry is reachable from a row. The
+//! conflict log is scanned in full and filtered by partition.
 
 use crate::model::digest::{Digest, DigestSum, RowExchange, RowHasher};
 use crate::model::ids::{PartitionCount, PartitionId};
@@ -44,7 +45,8 @@ pub(super) fn family_of(section: Section) -> Family {
     }
 }
 
-/// The keys of a section; of the ledger those of all partitions. None for listing entries, which come with the rows.
+/// Returns the key range of a section. The conflict log range spans all partitions. Returns `None`
+/// for listing entries, which are sent with the rows.
 pub(super) fn range_of(section: Section, partition: PartitionId) -> Option<KeyRange> {
     match section {
         Section::State => Some(single(&meta::partition_state(partition))),
@@ -71,14 +73,14 @@ fn single(key: &[u8]) -> KeyRange {
     }
 }
 
-/// Why records are not a snapshot of the partition.
+/// The reason a record stream is not a valid snapshot of the partition.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum Contradiction {
     #[error(transparent)]
     Decode(#[from] DecodeError),
     #[error("a key in section {section:?} belongs to another partition")]
     Misplaced { section: Section },
-    /// A listing entry does not come right after the first row of its record.
+    /// A listing entry does not follow a row of its record.
     #[error("a listing entry has no preceding row")]
     Unlisted,
     #[error("the rows have digest {found}, expected {expected}")]
@@ -87,19 +89,19 @@ pub enum Contradiction {
     Count { found: u64, expected: u64 },
 }
 
-/// Looks at all records of a snapshot before any of them is shown.
+/// Validates all records of a snapshot before any of them becomes visible.
 #[derive(Debug)]
 pub(super) struct Inspection {
     place: Place,
     hasher: RowHasher,
-    /// As its leaves say.
+    /// The digest built from the leaves in the snapshot.
     told: Digest,
-    /// Of the rows.
+    /// The digest computed from the rows.
     found: Digest,
-    /// The record of the last row.
+    /// The record that the previous row belongs to.
     record: Option<RecordId>,
     records: u64,
-    /// As it is told, which is before the rows.
+    /// The partition state from the snapshot, which precedes the rows in the stream.
     pub(super) state: PartitionState,
 }
 
@@ -175,7 +177,7 @@ impl Inspection {
             before: None,
             after: Some(value),
         };
-        // One that nobody could read would close the partition for good.
+        // An undecodable row would make the partition permanently unavailable.
         values::decode_row(row.record.record_type, value)?;
         self.found.exchange(&self.hasher, &exchange);
         let home = partition_of(&row.record.namespace, &row.record.key, self.place.count);
@@ -189,7 +191,8 @@ impl Inspection {
             return Err(Contradiction::Count { found, expected });
         }
         let (found, told) = (self.found.root(), self.told.root());
-        // Leaf by leaf: sums of a forger or of a bug might differ and still have the same root.
+        // Compare every leaf, because forged or miscomputed sums could still add up to the same
+        // root.
         if self.found == self.told && found == end.root() {
             return Ok(());
         }

@@ -1,4 +1,4 @@
-//! Snapshots from one store to another: what comes over, what does not show, and crashes at every write.
+//! Tests for snapshot transfer between stores: completeness, isolation and a crash at every write.
 
 use proptest::prelude::*;
 
@@ -26,7 +26,7 @@ fn begin(store: &Arc<dyn Store>) -> SnapshotReceiver {
     SnapshotReceiver::begin(Arc::clone(store), place(), SNAPSHOT).unwrap()
 }
 
-/// The partition is that of the source, and the rest as it was.
+/// Asserts that the target's partition matches the source and that all other keys are unchanged.
 fn check_installed(source: &dyn Store, target: &dyn Store, rest_before: &Keys) {
     let (expected, _) = parts_of(source);
     let (found, rest) = parts_of(target);
@@ -98,7 +98,7 @@ fn what_is_written_during_the_export_does_not_show() {
     let before = copy_of(source.as_ref());
     let mut snapshot = SnapshotSource::open(source.as_ref(), PARTITION, SNAPSHOT).unwrap();
     let first = snapshot.chunk(0).unwrap();
-    // Another history: rows, names, losers and outcomes come, go and change.
+    // Replace the partition with a different history while the export is in progress.
     let mut remove = WriteSet::new();
     for ((family, key), _) in parts_of(source.as_ref()).0 {
         remove.delete(family, &key);
@@ -156,14 +156,14 @@ fn a_receiver_goes_on_where_it_was_and_begins_anew_for_another_snapshot() {
         "a duplicate chunk should be ignored"
     );
     assert_eq!(begin(&target).due(), Some(4));
-    // The mark of the beginning and two chunks have reached the disk.
+    // Only the start marker and two chunks survive the crash.
     memory.crash(3);
     assert_eq!(begin(&target).due(), Some(2));
     let mut receiver = begin(&target);
     take_all(&mut receiver, &chunks).unwrap();
     assert_eq!(begin(&target).due(), None);
     let another = SnapshotId(8);
-    // Twice: the second goes on where the first was, which is at the beginning.
+    // The second iteration resumes the first, which is still at chunk 0.
     for _ in 0..2 {
         let receiver = SnapshotReceiver::begin(Arc::clone(&target), place(), another).unwrap();
         assert_eq!(receiver.due(), Some(0));
@@ -199,7 +199,7 @@ fn a_chunk_that_is_damaged_cut_off_out_of_order_or_another_s_is_refused_and_not_
             expected: 1
         })
     );
-    // The same number and place, of a partition with other content.
+    // Same chunk number and partition ID, but from a partition with different content.
     let stranger = all_chunks(&mut source_of(large("n1", &[101, 200]).as_ref(), 150));
     assert_eq!(
         receiver.take(&stranger[1]),
@@ -216,11 +216,11 @@ fn a_chunk_that_is_damaged_cut_off_out_of_order_or_another_s_is_refused_and_not_
     assert_eq!(receiver.due(), Some(1));
     let error = receiver.finish().unwrap_err();
     assert_eq!(error, SnapshotError::Incomplete { expected: 1 });
-    // All of that has done no harm.
+    // The rejected chunks do not prevent a successful install.
     install_on(&target, &chunks).unwrap();
 }
 
-/// What a crash leaves of the deferred writes.
+/// Crash models that keep none, half or all of the deferred writes.
 const KEPT: [fn(usize) -> usize; 3] = [|_| 0, |all| all / 2, |all| all];
 
 #[test]
@@ -278,7 +278,8 @@ fn an_installation_that_is_interrupted_again_and_again_ends_when_the_partition_i
         for kept in KEPT {
             let memory = copy_of(target.as_ref());
             let again: Arc<dyn Store> = Arc::new(memory.clone());
-            // Twice at this write, with what the first has left.
+            // Crash twice at this write. The second attempt starts from the state left by the
+            // first.
             for _ in 0..2 {
                 let stopping = StoppingStore::after(writes, Arc::clone(&again));
                 let _ = finish_install(stopping.as_ref(), PARTITION);

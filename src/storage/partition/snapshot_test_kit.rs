@@ -1,5 +1,5 @@
-//! What the tests of snapshots share: partitions with all that they can have, all keys of a partition and all others, and
-//! stores that stop at a chosen write.
+//! Fixtures for snapshot tests: partitions populated with every kind of data, and helpers to
+//! transfer snapshots and compare store contents.
 
 use std::collections::BTreeMap;
 use std::ops::ControlFlow;
@@ -48,25 +48,24 @@ pub(super) fn place() -> Place {
     }
 }
 
-/// One write of a client.
+/// A client write.
 #[derive(Debug, Clone)]
 pub(super) struct Write {
-    /// Which of a few records.
+    /// Index into a small set of records.
     pub(super) record: u8,
-    /// What is done.
     pub(super) operation: Operation,
-    /// Under which of a few idempotency keys.
+    /// Index into a small set of idempotency keys.
     pub(super) idempotency: Option<u8>,
 }
 
-/// What happens to a partition.
+/// An event in a partition's history.
 #[derive(Debug, Clone)]
 pub(super) enum Step {
-    /// Clients write.
+    /// Local client writes.
     Write(Vec<Write>),
-    /// Another region has written the same records, without having seen what this one has.
+    /// Concurrent writes to the same records, replicated from another region.
     Concurrent(Vec<Write>),
-    /// The log is cut behind so many entries.
+    /// Truncation of the given number of entries from the start of the log.
     Cut(u64),
 }
 
@@ -84,7 +83,7 @@ pub(super) fn put(record: u8, bytes: usize) -> Write {
     }
 }
 
-/// A version with one of a few chunks.
+/// Builds an object version with a single chunk derived from `number`.
 fn version(number: u8) -> Arc<ObjectVersion> {
     let id = ChunkId::of(&[number]);
     Arc::new(ObjectVersion {
@@ -237,7 +236,7 @@ impl Writer {
     }
 }
 
-/// The key of a record of a partition.
+/// Returns a key for `record` that hashes to `partition`.
 fn key_in(namespace: &Namespace, partition: PartitionId, record: u8) -> Key {
     let tagged = (0..).map(|tag| Key::new(&format!("{{{tag}}}k{record}")).unwrap());
     let mut own = tagged.filter(|key| partition_of(namespace, key, place().count) == partition);
@@ -266,7 +265,8 @@ fn transaction(partition: PartitionId, write: &Write) -> Transaction {
     }
 }
 
-/// A partition to which the steps have happened, with a mark of how far its group is, and what is not part of a snapshot.
+/// Runs `steps` on a partition. Also writes its Raft applied state and node-local data that
+/// snapshots must not include.
 pub(super) fn fill(store: &Arc<dyn Store>, partition: PartitionId, steps: &[Step], node: &str) -> Writer {
     let mut writer = Writer::new(Arc::clone(store), partition, "us");
     let mut other = Writer::new(Arc::new(MemoryStore::new()), partition, "eu");
@@ -302,7 +302,7 @@ pub(super) fn fill(store: &Arc<dyn Store>, partition: PartitionId, steps: &[Step
     writer
 }
 
-/// Keys and values with their families.
+/// Store contents, keyed by column family and key.
 pub(super) type Keys = BTreeMap<(Family, Bytes), Bytes>;
 
 pub(super) fn everything(store: &dyn Store) -> Keys {
@@ -318,7 +318,8 @@ pub(super) fn everything(store: &dyn Store) -> Keys {
     all
 }
 
-/// Whether a key is a part of the partition, found in another way than snapshots do.
+/// Returns whether a key belongs to the partition. Deliberately independent of the snapshot
+/// implementation.
 fn is_of_partition(family: Family, key: &[u8]) -> bool {
     let own = PARTITION.0.to_be_bytes();
     match family {
@@ -330,9 +331,9 @@ fn is_of_partition(family: Family, key: &[u8]) -> bool {
         }
         Family::Losers => LedgerKey::decode(key).unwrap().partition == PARTITION,
         Family::Raft => key == raft::applied(PARTITION),
-        // Rows that are to be joined.
+        // Rows staged for a join.
         Family::Staging => key[..2] == own && key[2] == 3,
-        // Of the node, whatever partition has the objects.
+        // Chunks belong to the node rather than to a partition.
         Family::Chunks => false,
         Family::References => {
             let referrer = ReferenceKey::decode(key).unwrap().referrer;
@@ -341,14 +342,14 @@ fn is_of_partition(family: Family, key: &[u8]) -> bool {
     }
 }
 
-/// What a store has of the partition, and what beside it.
+/// Splits a store's contents into the partition's keys and all other keys.
 pub(super) fn parts_of(store: &dyn Store) -> (Keys, Keys) {
     everything(store)
         .into_iter()
         .partition(|((family, key), _)| is_of_partition(*family, key))
 }
 
-/// How much namespaces take in the partition, by its rows and listing entries.
+/// Computes the partition's namespace usage by scanning its rows and listing entries.
 pub(super) fn counted(store: &dyn Store) -> NamespaceUsage {
     let mut found = UsageChanges::default();
     for ((family, key), value) in parts_of(store).0 {
@@ -368,7 +369,7 @@ pub(super) fn counted(store: &dyn Store) -> NamespaceUsage {
     found.applied_to(&NamespaceUsage::new())
 }
 
-/// All chunks of a source, from the first on.
+/// Reads all chunks from `source` in order.
 pub(super) fn all_chunks(source: &mut SnapshotSource) -> Vec<Bytes> {
     let mut chunks = Vec::new();
     loop {
@@ -385,7 +386,7 @@ pub(super) fn chunks_of(store: &dyn Store) -> Vec<Bytes> {
     all_chunks(&mut SnapshotSource::open(store, PARTITION, SNAPSHOT).unwrap())
 }
 
-/// Takes the chunks from the one that is due to the last.
+/// Feeds the remaining chunks to `receiver`, starting with the next one it expects.
 pub(super) fn take_all(receiver: &mut SnapshotReceiver, chunks: &[Bytes]) -> Result<(), SnapshotError> {
     while let Some(number) = receiver.due() {
         receiver.take(&chunks[usize::try_from(number).unwrap()])?;
@@ -399,7 +400,7 @@ pub(super) fn install_on(store: &Arc<dyn Store>, chunks: &[Bytes]) -> Result<(),
     receiver.finish()
 }
 
-/// Another store in memory with the same content, all of it synced.
+/// Copies a store into a fully synced in-memory store.
 pub(super) fn copy_of(store: &dyn Store) -> MemoryStore {
     let copy = MemoryStore::new();
     let mut set = WriteSet::new();
@@ -410,7 +411,8 @@ pub(super) fn copy_of(store: &dyn Store) -> MemoryStore {
     copy
 }
 
-/// A partition of some MiB beside two others: rows larger than a chunk's rest, several chunks, several writes each.
+/// Builds a store with the test partition and two small neighbors. `sizes` gives the register sizes
+/// in bytes. Large sizes produce rows that span chunks and installs that take several writes.
 pub(super) fn large(node: &str, sizes: &[usize]) -> Arc<dyn Store> {
     let store: Arc<dyn Store> = Arc::new(MemoryStore::new());
     let writes = |sizes: &[usize]| -> Vec<Step> {

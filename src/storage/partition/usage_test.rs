@@ -1,4 +1,4 @@
-//! What namespaces take is what a look at all rows finds, whatever has happened to them.
+//! Tests that tracked namespace usage matches a full scan after any sequence of writes.
 
 use std::sync::Arc;
 
@@ -8,7 +8,7 @@ use super::*;
 use crate::storage::MemoryStore;
 use crate::storage::partition::snapshot_test_kit::{PARTITION, Step, any_steps, counted, everything, fill};
 
-/// All that a partition has logged, without what came of it.
+/// Copies only a store's log, without the state derived from it.
 fn only_the_log(store: &dyn Store) -> MemoryStore {
     let (copy, mut set) = (MemoryStore::new(), WriteSet::new());
     for ((family, key), value) in everything(store) {
@@ -29,7 +29,7 @@ proptest! {
         fill(&store, PARTITION, &steps, "n1");
         let expected = counted(store.as_ref());
         prop_assert_eq!(&read_usage(store.as_ref(), PARTITION).unwrap(), &expected);
-        // A log that was cut does not have all.
+        // A truncated log cannot be replayed in full.
         if !steps.iter().any(|step| matches!(step, Step::Cut(_))) {
             let replayed = only_the_log(store.as_ref());
             load(&replayed, PARTITION, &RowHasher::default(), WallTime::default()).unwrap();

@@ -1,6 +1,6 @@
-//! Makes the authority of a cluster and the certificates that it issues. Does no file I/O.
+//! Creates a cluster's certificate authority (CA) and issues certificates. Performs no file I/O.
 //!
-//! Keys are ECDSA P-256: fast to sign in handshakes and understood by every TLS tool an operator may use.
+//! Keys are ECDSA P-256, which signs handshakes quickly and is supported by all common TLS tools.
 
 use std::net::IpAddr;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
@@ -16,18 +16,18 @@ use crate::model::ids::{ClusterName, NodeId, RegionId};
 use super::identity::{authority_common_name, cluster_of_authority, validity_of};
 use super::{CertificateError, NodeName};
 
-/// A certificate is valid from this long before it was made, so that a peer whose clock is somewhat behind takes it.
+/// How far certificates are backdated, so that peers with a slow clock accept them.
 pub(super) const BACKDATED: Duration = Duration::from_secs(60 * 60);
 
-/// The longest validity: a hundred years, well inside what the date format of certificates can hold.
+/// Maximum validity of 100 years, well within the range of X.509 dates.
 const VALID_DAYS_MAX: u32 = 36_500;
 
-/// The common name of the certificate that clients see. What counts are its alternative names.
+/// Common name of the HTTPS certificate. Clients check only the subject alternative names.
 const HTTPS_COMMON_NAME: &str = "Atoll HTTPS";
 
 const DAY: Duration = Duration::from_secs(24 * 60 * 60);
 
-/// From when until when a certificate is valid.
+/// A certificate's validity period.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Validity {
     pub from: SystemTime,
@@ -35,7 +35,7 @@ pub struct Validity {
 }
 
 impl Validity {
-    /// From an hour before `now` for `days` days.
+    /// Returns the period from one hour before `now` until `days` days after `now`.
     pub fn days(now: SystemTime, days: u32) -> Result<Self, CertificateError> {
         if !(1..=VALID_DAYS_MAX).contains(&days) {
             return Err(CertificateError::ValidDays {
@@ -50,19 +50,19 @@ impl Validity {
     }
 }
 
-/// A certificate and its private key as PEM text. Without `Debug`, so that no log ever shows a key.
+/// A PEM-encoded certificate and private key. Does not implement `Debug`, to keep keys out of logs.
 pub struct PemPair {
     pub certificate: String,
-    /// The private key, PKCS #8.
+    /// The private key in PKCS #8 format.
     pub key: String,
     /// When the certificate expires.
     pub expires: SystemTime,
 }
 
-/// Makes a new authority for a cluster: its certificate and key.
+/// Creates a self-signed CA certificate and key for a cluster.
 pub fn create_authority(cluster: ClusterName, validity: Validity) -> Result<PemPair, CertificateError> {
     let mut params = params(&authority_common_name(cluster), validity);
-    // Path length 0: it signs nodes, never another authority.
+    // Path length 0: the CA signs only leaf certificates.
     params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
     params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
     let key = KeyPair::generate()?;
@@ -74,7 +74,7 @@ pub fn create_authority(cluster: ClusterName, validity: Validity) -> Result<PemP
     })
 }
 
-/// An authority that can issue: its certificate with its key.
+/// A CA certificate and its private key, used to issue certificates.
 pub struct Authority {
     cluster: ClusterName,
     expires: SystemTime,
@@ -82,7 +82,8 @@ pub struct Authority {
 }
 
 impl Authority {
-    /// Puts certificate and key together; `subject` is what errors call the certificate (its path).
+    /// Creates a CA from its certificate and key. `subject` names the certificate in errors,
+    /// usually by its path.
     pub fn new(
         subject: &str,
         certificate: &CertificateDer<'_>,
@@ -98,17 +99,17 @@ impl Authority {
         })
     }
 
-    /// The cluster that it signs for.
+    /// Returns the cluster that this CA issues certificates for.
     pub fn cluster(&self) -> ClusterName {
         self.cluster
     }
 
-    /// When its own certificate expires.
+    /// Returns the expiry time of the CA certificate.
     pub fn expires(&self) -> SystemTime {
         self.expires
     }
 
-    /// Issues a certificate, for a new key, to a node. It never outlives the authority.
+    /// Generates a key and issues a node certificate that expires no later than the CA.
     pub fn issue(
         &self,
         region: RegionId,
@@ -126,19 +127,21 @@ impl Authority {
             ExtendedKeyUsagePurpose::ServerAuth,
             ExtendedKeyUsagePurpose::ClientAuth,
         ];
-        // The node alone: a common name holds 64 bytes, the full name may be longer.
+        // Use only the node ID, because the full name may exceed the 64-byte limit for common
+        // names.
         self.sign(node.as_str(), names, usages, validity)
     }
 
-    /// Issues the certificate that clients see, for host names and IP addresses. It has no name of a node, and no client can show it: no
-    /// node takes who has it for another one.
+    /// Issues the HTTPS certificate for the given host names and IP addresses. It contains no node
+    /// identity and is not valid for client authentication, so it cannot be used to impersonate a
+    /// node.
     pub fn issue_https(&self, hosts: &[String], validity: Validity) -> Result<PemPair, CertificateError> {
         let names: Result<_, _> = hosts.iter().map(|name| host(name)).collect();
         let usages = vec![ExtendedKeyUsagePurpose::ServerAuth];
         self.sign(HTTPS_COMMON_NAME, names?, usages, validity)
     }
 
-    /// A certificate for a new key, which never outlives the authority.
+    /// Generates a key and signs a certificate that expires no later than the CA.
     fn sign(
         &self,
         common_name: &str,
@@ -166,7 +169,8 @@ impl Authority {
     }
 }
 
-/// A host name or IP address as certificates have it. `*.` may stand for one part at the beginning.
+/// Converts a host name or IP address to a subject alternative name. A leading `*.` wildcard is
+/// allowed.
 fn host(name: &str) -> Result<SanType, CertificateError> {
     if let Ok(address) = name.parse::<IpAddr>() {
         return Ok(SanType::IpAddress(address));

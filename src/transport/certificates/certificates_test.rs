@@ -1,4 +1,4 @@
-//! Tests of making, writing and loading certificates.
+//! Tests for creating, writing and loading certificates.
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
@@ -237,7 +237,7 @@ fn keeping_means_that_nothing_is_written() {
     assert_eq!(fs::read(&files.key).unwrap(), key);
 }
 
-/// Loads the node's certificates after its files were written by another tool.
+/// Loads the test node's certificates from disk.
 fn load(folder: &CertificateFolder) -> Result<NodeCertificates, CertificateError> {
     NodeCertificates::load(&folder.node(name().1), now())
 }
@@ -256,7 +256,7 @@ fn files_are_understood_as_other_tools_and_people_write_them() {
         [&expired.folder, &other.folder, &folder].map(|folder| read(folder.authority_certificate()));
     let [_, _, good] = authorities.clone();
     for text in [
-        // Put together without a line's end between them.
+        // Concatenated without separating newlines.
         authorities
             .clone()
             .map(|text| text.trim_end().to_owned())
@@ -277,11 +277,11 @@ fn files_are_understood_as_other_tools_and_people_write_them() {
             "each unexpired CA should be loaded once: {text}"
         );
     }
-    // Latin-1, as some tools write the names in a certificate.
+    // Some tools write certificate names in Latin-1.
     fs::write(&files.authority, [b"Issuer: Caf\xe9\n", good.as_bytes()].concat()).unwrap();
     load(&folder).unwrap();
 
-    // What is damaged is named, and never left out.
+    // A corrupt certificate is reported, never skipped.
     let damaged = authorities.concat().replacen("MII", "M!!", 2);
     fs::write(&files.authority, damaged).unwrap();
     let error = load(&folder).unwrap_err().to_string();
@@ -309,7 +309,7 @@ fn keys_are_taken_in_the_form_of_older_tools() {
     let PrivateKeyDer::Pkcs8(key) = load(&folder).unwrap().key else {
         panic!("`atoll certs` writes PKCS #8")
     };
-    // SEC 1 is what is inside.
+    // Extract the SEC 1 key that the PKCS #8 structure wraps.
     let key = key.secret_pkcs8_der();
     let inner = key
         .windows(5)
@@ -366,7 +366,7 @@ fn intermediate_authorities_may_stand_in_any_order() {
         load(&folder).unwrap_err(),
         CertificateError::NotOfAuthority { .. }
     ));
-    // Those that dial it look for the other name.
+    // Dialing peers verify the DNS name, so the URI alone is not enough.
     let nameless = issue(vec![uri]);
     fs::write(
         &files.certificate,
@@ -398,7 +398,7 @@ fn an_authority_that_is_added_issues_and_the_old_one_goes_when_nobody_needs_it()
     assert_eq!(folder.retire_authorities(now()).unwrap(), 1);
     let new = load(&folder).unwrap();
     assert_eq!(new.authorities, both.authorities[1..]);
-    // Again: nothing is left to do.
+    // Retiring again is a no-op.
     assert_eq!(folder.retire_authorities(now()).unwrap(), 0);
 }
 
@@ -406,7 +406,7 @@ fn an_authority_that_is_added_issues_and_the_old_one_goes_when_nobody_needs_it()
 fn the_certificate_that_clients_see_makes_nobody_a_node() {
     let Folder { _guard, folder } = dev_folder();
     let authorities = load(&folder).unwrap().authorities;
-    // Not even with the name by which one is dialled.
+    // This holds even if the certificate has a node's DNS name.
     let hosts = ["us-east-1.us-east.dev.atoll".to_owned()];
     let pair = folder.load_authority().unwrap().issue_https(&hosts, valid(1));
     let chain = [certificate(&pair.unwrap())];
@@ -430,7 +430,7 @@ fn what_clients_see_follows_its_files_unless_they_are_broken() {
 
     let good = fs::read(&path).unwrap();
     fs::write(&path, &good[..good.len() / 2]).unwrap();
-    // It may be half written.
+    // The first failure is tolerated because the file may be partially written.
     served.read_files();
     assert!(!served.is_outdated());
     served.read_files();
@@ -459,7 +459,7 @@ fn an_authority_stays_while_clients_need_it() {
     );
     test.issue(valid(1));
     assert_eq!(test.folder.retire_authorities(now()).unwrap(), 1);
-    // One of an authority that has nothing to do with the cluster stands in nobody's way.
+    // An HTTPS certificate from an unrelated CA does not block retirement.
     let foreign = TestCertificate::new();
     fs::copy(foreign.folder.https().0, test.folder.https().0).unwrap();
     assert_eq!(test.folder.retire_authorities(now()).unwrap(), 0);

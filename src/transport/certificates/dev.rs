@@ -1,4 +1,4 @@
-//! Certificates of `atoll dev`: made without being asked for, kept as long as they serve.
+//! Certificates for `atoll dev`, created automatically and reused while they remain valid.
 
 use std::time::{Duration, SystemTime};
 
@@ -7,17 +7,17 @@ use crate::model::ids::{ClusterName, NodeId, RegionId};
 use super::authority::create_authority;
 use super::{CertificateError, CertificateFolder, NodeCertificates, Overwrite, Validity};
 
-/// The authority's validity: longer than any development folder lives.
+/// CA validity, chosen to outlast any development directory.
 const AUTHORITY_VALID_DAYS: u32 = 3650;
 
-/// A node's validity.
 const NODE_VALID_DAYS: u32 = 365;
 
-/// A node certificate with less than this left is renewed: a `dev` that runs for days must not lose its links.
+/// Node certificates with less remaining validity are renewed, so that a `dev` cluster can run for
+/// days without losing its links.
 const RENEWED_BEFORE_EXPIRY: Duration = Duration::from_secs(7 * 24 * 60 * 60);
 
-/// Makes what the nodes lack in `folder`: the authority, and certificates that are missing, unusable or expire within
-/// 7 days of `now`. Everything else is left as it is.
+/// Creates the CA in `folder` if it is missing, and issues any node certificates that are missing,
+/// unusable or expire within 7 days of `now`. Other files are unchanged.
 pub fn ensure_dev_certificates(
     folder: &CertificateFolder,
     cluster: ClusterName,
@@ -26,7 +26,7 @@ pub fn ensure_dev_certificates(
 ) -> Result<(), CertificateError> {
     if !folder.authority_certificate().exists() {
         let pair = create_authority(cluster, Validity::days(now, AUTHORITY_VALID_DAYS)?)?;
-        // A key without its certificate serves nobody; it is left over from an interrupted start.
+        // A key without a certificate is left over from an interrupted start and can be replaced.
         folder.write_authority(&pair, Overwrite::Replace)?;
     }
     folder.check_cluster(cluster)?;
@@ -41,7 +41,7 @@ pub fn ensure_dev_certificates(
     Ok(())
 }
 
-/// Whether a node's certificate serves for a while yet.
+/// Returns whether a node's certificate is valid and not yet due for renewal.
 fn is_usable(
     folder: &CertificateFolder,
     (region, node): (RegionId, NodeId),
@@ -52,13 +52,14 @@ fn is_usable(
         Ok(loaded) => Ok(loaded.identity.region == region
             && loaded.identity.node == node
             && loaded.identity.certificate_expires >= now + RENEWED_BEFORE_EXPIRY),
-        // A new node certificate would not help: the authority itself is at fault.
+        // The CA is invalid, so a new node certificate would not help.
         Err(error @ (CertificateError::Expired { .. } | CertificateError::NotYetValid { .. }))
             if is_about(&error, &files.authority) =>
         {
             Err(error)
         }
-        // Not readable is not the same as not usable: replacing would destroy what an operator may want back.
+        // An unreadable file may still be valid, and the operator may want it back. Do not
+        // overwrite it.
         Err(error @ CertificateError::Read { .. }) => Err(error),
         Err(_) => Ok(false),
     }

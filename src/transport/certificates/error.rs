@@ -1,4 +1,4 @@
-//! What can be wrong with certificates, in words that name the file and the command that helps.
+//! Certificate errors. Messages name the affected file and the command that fixes the problem.
 
 use std::io;
 use std::path::PathBuf;
@@ -7,7 +7,8 @@ use crate::model::ids::{ClusterName, NameError};
 
 use super::NodeName;
 
-/// Why a certificate or key could not be made, read, written or trusted. `subject` is a path, or `the peer's certificate`.
+/// An error creating, reading, writing or validating a certificate or key. `subject` is a path or
+/// `the peer's certificate`.
 #[derive(Debug, thiserror::Error)]
 pub enum CertificateError {
     #[error("{path} does not exist: create it with `{command}`", path = .path.display())]
@@ -24,7 +25,7 @@ pub enum CertificateError {
         expected: &'static str,
         command: String,
     },
-    /// The certificate does not parse or lacks Atoll's names.
+    /// The certificate cannot be parsed or is missing the names that Atoll requires.
     #[error("{subject} is not an Atoll cluster certificate: {detail}")]
     Malformed { subject: String, detail: String },
     #[error("{subject} contains an invalid name")]
@@ -35,7 +36,7 @@ pub enum CertificateError {
         expired: String,
         command: String,
     },
-    /// Whatever it issued would be refused.
+    /// The CA has expired, so any certificate it issued would be rejected.
     #[error(
         "the CA in {path} expired at {expired}: create a new CA with `{command}` and reissue all \
          node certificates",
@@ -46,7 +47,7 @@ pub enum CertificateError {
         expired: String,
         command: String,
     },
-    /// This machine's clock is behind, or that of the machine that issued it ahead.
+    /// The local clock is behind, or the issuing machine's clock was ahead.
     #[error("{path} is not valid until {from}: check this machine's clock", path = .path.display())]
     NotYetValid { path: PathBuf, from: String },
     #[error(
@@ -83,7 +84,7 @@ pub enum CertificateError {
         found: Box<NodeName>,
         expected: Box<NodeName>,
     },
-    /// The name is no host name, nor part of one, which certificates need.
+    /// The name is not a valid host name or DNS label, as certificates require.
     #[error(
         "{name:?} cannot be used in a certificate: it must be a valid host name, and no label \
          may end with '-'"
@@ -102,7 +103,7 @@ pub enum CertificateError {
         path = .path.display()
     )]
     KeyEncrypted { path: PathBuf },
-    /// The authority's private key is in a form that only nodes can read.
+    /// The CA key is in a format that works for TLS but not for issuing certificates.
     #[error(
         "the private key in {path} has an unsupported format for signing: convert it with \
          `openssl pkcs8 -topk8 -nocrypt -in {path} -out FILE`",
@@ -120,10 +121,10 @@ pub enum CertificateError {
         authority: PathBuf,
         command: String,
     },
-    /// Certificates of the folder are of authorities that are to go.
+    /// Some certificates in the directory were issued by CAs that would be retired.
     #[error("{names} would no longer be trusted: reissue them first, for example with `{command}`")]
     StillNeeded { names: String, command: String },
-    /// By the rules of TLS.
+    /// The certificate fails TLS verification.
     #[error("other nodes would reject {path}: reissue it with `{command}`", path = .path.display())]
     Refused {
         path: PathBuf,

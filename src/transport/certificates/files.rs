@@ -1,9 +1,10 @@
-//! The files of a certificates folder: `ca.pem`, `ca.key`, and `NODE.pem`, `NODE.key` for each node.
+//! The files in a certificate directory: `ca.pem`, `ca.key`, and `NODE.pem` and `NODE.key` for each
+//! node.
 //!
-//! `ca.pem` has every authority that nodes are to trust, `ca.key` the key of the one that issues.
+//! `ca.pem` contains all trusted CAs. `ca.key` is the private key of the issuing CA.
 //!
-//! A file appears whole or not at all, keys with mode 0600 from their first byte. Keys come before their
-//! certificates, so that a certificate that is there has its key.
+//! Files are written atomically, and keys are created with mode 0600. A key is written before its
+//! certificate, so a certificate never exists without a key.
 
 use std::fs;
 use std::io::{self, Write};
@@ -22,23 +23,23 @@ use super::identity::cluster_of_authority;
 use super::load::place_of_key;
 use super::{Authority, CertificateError, CertificateFiles, PemPair, revoked, verify};
 
-/// Whether files that are there may be replaced.
+/// Whether existing files may be replaced.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Overwrite {
-    /// They are kept, and the call fails.
+    /// Fail if a file exists.
     Keep,
-    /// They are replaced.
+    /// Overwrite existing files.
     Replace,
 }
 
-/// A folder with the certificates of one cluster.
+/// A directory containing one cluster's certificates.
 #[derive(Debug, Clone)]
 pub struct CertificateFolder {
     folder: PathBuf,
 }
 
 impl CertificateFolder {
-    /// Names the folder; it is created when the first file is written.
+    /// Wraps a path. The directory is created when the first file is written.
     pub fn new(folder: impl Into<PathBuf>) -> Self {
         Self {
             folder: folder.into(),
@@ -49,17 +50,17 @@ impl CertificateFolder {
         &self.folder
     }
 
-    /// The authority's certificate, needed by every node.
+    /// Returns the path of the CA bundle, which every node needs.
     pub fn authority_certificate(&self) -> PathBuf {
         self.folder.join("ca.pem")
     }
 
-    /// The authority's private key, needed only to issue.
+    /// Returns the path of the CA key, which is needed only to issue certificates.
     pub fn authority_key(&self) -> PathBuf {
         self.folder.join("ca.key")
     }
 
-    /// The files that a node needs.
+    /// Returns the paths of the files that a node needs.
     pub fn node(&self, node: NodeId) -> CertificateFiles {
         CertificateFiles {
             authority: self.authority_certificate(),
@@ -68,7 +69,7 @@ impl CertificateFolder {
         }
     }
 
-    /// The certificate that clients see, and its key.
+    /// Returns the paths of the HTTPS certificate and its key.
     pub fn https(&self) -> (PathBuf, PathBuf) {
         (self.folder.join("https.pem"), self.folder.join("https.key"))
     }
@@ -97,7 +98,7 @@ impl CertificateFolder {
         self.write_pair(&certificate, &key, pair, overwrite)
     }
 
-    /// Adds an authority to those that nodes are to trust; from now on it is the one that issues.
+    /// Adds a CA to the bundle and makes it the issuing CA.
     pub fn add_authority(&self, pair: &PemPair) -> Result<(), CertificateError> {
         let path = self.authority_certificate();
         let before = read_certificates(&path, &self.init_command(None))?;
@@ -108,14 +109,14 @@ impl CertificateFolder {
         write_file(&path, &text, 0o644, Overwrite::Replace)
     }
 
-    /// Takes all authorities but the one that issues out of those that nodes are to trust; how many that were.
+    /// Removes all CAs except the issuing CA from the bundle. Returns the number removed.
     pub fn retire_authorities(&self, now: SystemTime) -> Result<usize, CertificateError> {
         let (mut authorities, own, _) = self.read_authority()?;
         let authority = [authorities.swap_remove(own)];
         let mut needed = Vec::new();
         for path in self.node_certificates()? {
             let chain = read_certificates(&path, "atoll certs issue")?;
-            // That of HTTPS may be of an authority that has nothing to do with these.
+            // The HTTPS certificate may come from an unrelated CA.
             let is_trusted_by =
                 |authorities: &[CertificateDer<'static>]| verify::is_server(authorities, &chain, now);
             if !is_trusted_by(&authority) && is_trusted_by(&authorities) {
@@ -137,7 +138,8 @@ impl CertificateFolder {
         Ok(authorities.len())
     }
 
-    /// Says in `ca.pem` that nodes are to refuse all certificates that a node has until now, or the one with a fingerprint.
+    /// Adds a revocation to `ca.pem`. A node name revokes all certificates issued to that node so
+    /// far. A fingerprint revokes a single certificate.
     pub fn revoke(&self, name: &str, now: SystemTime) -> Result<(), CertificateError> {
         let line = revoked::line_for(name, now);
         let line = line.ok_or_else(|| CertificateError::NothingToRevoke {
@@ -153,7 +155,7 @@ impl CertificateFolder {
         Ok(revoked::lines_in(&text))
     }
 
-    /// The files of nodes' certificates, sorted.
+    /// Returns the sorted paths of all `.pem` files except the CA bundle.
     fn node_certificates(&self) -> Result<Vec<PathBuf>, CertificateError> {
         let read_error = |source| CertificateError::Read {
             path: self.folder.clone(),
@@ -171,7 +173,7 @@ impl CertificateFolder {
         Ok(found)
     }
 
-    /// Reads the authority that issues with its key.
+    /// Loads the issuing CA and its key.
     pub fn load_authority(&self) -> Result<Authority, CertificateError> {
         let (authorities, own, key) = self.read_authority()?;
         let path = self.authority_certificate().display().to_string();
@@ -183,7 +185,7 @@ impl CertificateFolder {
         })
     }
 
-    /// All authorities, which of them the key belongs to, and the key.
+    /// Returns all CA certificates, the index of the one that matches the CA key, and the key.
     fn read_authority(
         &self,
     ) -> Result<(Vec<CertificateDer<'static>>, usize, PrivateKeyDer<'static>), CertificateError> {
@@ -200,7 +202,7 @@ impl CertificateFolder {
         }
     }
 
-    /// Refuses a folder of another cluster.
+    /// Fails if the directory belongs to a different cluster.
     pub fn check_cluster(&self, expected: ClusterName) -> Result<(), CertificateError> {
         let path = self.authority_certificate();
         let authorities = read_certificates(&path, &self.init_command(None))?;
@@ -215,7 +217,7 @@ impl CertificateFolder {
         })
     }
 
-    /// The command that creates the authority.
+    /// Returns the command that creates the CA.
     pub fn init_command(&self, cluster: Option<ClusterName>) -> String {
         let cluster = cluster.map_or_else(|| "NAME".to_owned(), |name| name.to_string());
         format!(
@@ -224,7 +226,7 @@ impl CertificateFolder {
         )
     }
 
-    /// The command that issues a node's certificate.
+    /// Returns the command that issues a node certificate.
     pub fn issue_command(&self, node: Option<(RegionId, NodeId)>) -> String {
         let (region, node) = match node {
             Some((region, node)) => (region.to_string(), node.to_string()),
@@ -236,7 +238,7 @@ impl CertificateFolder {
         )
     }
 
-    /// The command that issues the certificate that clients see.
+    /// Returns the command that issues the HTTPS certificate.
     pub fn https_command(&self) -> String {
         format!(
             "atoll certs https --host HOST --dir {} --force",
@@ -285,7 +287,7 @@ fn write_file(path: &Path, text: &str, mode: u32, overwrite: Overwrite) -> Resul
     })
 }
 
-/// Writes beside the file, syncs, then moves into place: readers see the old file or the new one.
+/// Writes a file atomically by syncing a temporary file and moving it into place.
 pub(crate) fn write_whole(path: &Path, text: &str, mode: u32, overwrite: Overwrite) -> io::Result<()> {
     let mut temporary_name = path.as_os_str().to_owned();
     temporary_name.push(format!(".{}.tmp", std::process::id()));
@@ -295,14 +297,14 @@ pub(crate) fn write_whole(path: &Path, text: &str, mode: u32, overwrite: Overwri
         Overwrite::Keep => move_without_replacing(&temporary, path),
     });
     if moved.is_err() {
-        // Best effort: the error that is reported is the one that led here.
+        // Best-effort cleanup. The original error is the one reported.
         let _ = fs::remove_file(&temporary);
     }
     moved
 }
 
 fn write_new(temporary: &Path, text: &str, mode: u32) -> io::Result<()> {
-    // Left behind by a process of the same id that crashed here; its mode may be another.
+    // A crashed process with the same PID may have left this file behind with a different mode.
     match fs::remove_file(temporary) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
         _ => {}
@@ -316,12 +318,14 @@ fn write_new(temporary: &Path, text: &str, mode: u32) -> io::Result<()> {
     file.sync_all()
 }
 
-/// A hard link fails when the name is taken, where a rename would replace what somebody else wrote in between.
+/// Moves a file using a hard link, which fails if the target exists. A rename would overwrite a
+/// concurrently created file.
 fn move_without_replacing(temporary: &Path, path: &Path) -> io::Result<()> {
     match fs::hard_link(temporary, path) {
         Ok(()) => fs::remove_file(temporary),
         Err(error) if error.kind() == io::ErrorKind::AlreadyExists => Err(error),
-        // Some file systems have no hard links; that the name was free has been checked already.
+        // Some file systems do not support hard links. The caller has already checked that the
+        // target does not exist.
         Err(_) => fs::rename(temporary, path),
     }
 }
@@ -340,7 +344,8 @@ fn certificate_pem(certificate: &CertificateDer<'_>) -> String {
     text
 }
 
-/// All certificates in a PEM file, at least one; `command` is what creates the file.
+/// Reads all certificates from a PEM file, and fails if it has no certificate. Errors suggest
+/// `command` to create the file.
 pub(super) fn read_certificates(
     path: &Path,
     command: &str,
@@ -348,7 +353,8 @@ pub(super) fn read_certificates(
     let text = read_pem(path, command)?;
     let mut certificates = Vec::new();
     for certificate in CertificateDer::pem_slice_iter(text.as_bytes()) {
-        // One that is left out would be missed when it is too late.
+        // Fail on a malformed certificate, because skipping it would go unnoticed until it is
+        // needed.
         certificates.push(certificate.map_err(|error| CertificateError::Malformed {
             subject: format!("certificate {} in {}", certificates.len() + 1, path.display()),
             detail: error.to_string(),
@@ -364,7 +370,7 @@ pub(super) fn read_certificates(
     Ok(certificates)
 }
 
-/// The private key in a PEM file; `command` is what creates the file.
+/// Reads the private key from a PEM file. Errors suggest `command` to create the file.
 pub(super) fn read_key(path: &Path, command: &str) -> Result<PrivateKeyDer<'static>, CertificateError> {
     let text = read_pem(path, command)?;
     if text.contains("ENCRYPTED") {
@@ -379,7 +385,7 @@ pub(super) fn read_key(path: &Path, command: &str) -> Result<PrivateKeyDer<'stat
     })
 }
 
-/// Which certificates the file of the authorities says to refuse; `command` is what creates it.
+/// Reads the revocations from the CA bundle. Errors suggest `command` to create the file.
 pub(super) fn read_revoked(path: &Path, command: &str) -> Result<revoked::Revoked, CertificateError> {
     let text = read_pem(path, command)?;
     revoked::Revoked::parse(&text).map_err(|line| CertificateError::RevokedLine {
@@ -388,8 +394,11 @@ pub(super) fn read_revoked(path: &Path, command: &str) -> Result<revoked::Revoke
     })
 }
 
-/// A PEM file with each section on lines of its own, as the parser wants them. Files that were put together may lack a line's end
-/// between two, editors put marks before the first and spaces before all, and other tools any text, in any encoding, around them.
+/// Reads a PEM file and normalizes it so that each section starts on its own line, as the parser
+/// requires.
+///
+/// Tolerates missing newlines between concatenated files, byte order marks, indentation, and
+/// surrounding text in any encoding.
 fn read_pem(path: &Path, command: &str) -> Result<String, CertificateError> {
     let bytes = fs::read(path).map_err(|source| match source.kind() {
         io::ErrorKind::NotFound => CertificateError::Missing {

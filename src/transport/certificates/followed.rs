@@ -1,10 +1,13 @@
-//! Files that a node reads again from time to time, since whoever renews them tells nobody: its certificate, the authorities that it trusts with
-//! what was revoked, and the certificate that clients see. What is wrong with them changes nothing, and is said once.
+//! Periodic reloading of the node certificate, the CA bundle with its revocations, and the HTTPS
+//! certificate.
+//!
+//! The files are polled because renewal tools do not notify the node. Invalid files are ignored,
+//! and each error is logged once.
 
 use std::sync::Arc;
 use std::time::Duration;
 
-/// Calls `read` again and again, until it says that nobody needs it any more.
+/// Calls `read` every `interval` until it returns `false`.
 pub(in crate::transport) async fn follow(
     interval: Duration,
     read: impl Fn() -> bool + Send + Sync + 'static,
@@ -13,25 +16,26 @@ pub(in crate::transport) async fn follow(
     loop {
         tokio::time::sleep(interval).await;
         let reading = Arc::clone(&read);
-        // Files may be on a disk that is slow. An error means that the runtime stops.
+        // The disk may be slow, so use the blocking pool. An error means that the runtime is
+        // shutting down.
         if !matches!(tokio::task::spawn_blocking(move || reading()).await, Ok(true)) {
             return;
         }
     }
 }
 
-/// What is wrong with such files.
+/// Tracks and debounces certificate reload errors.
 #[derive(Debug, Default)]
 pub(in crate::transport) struct Trouble {
-    /// Why what they hold now is not in use.
+    /// The reason the current file contents are not in use.
     pub(in crate::transport) error: Option<String>,
-    /// What was wrong the last time they were read.
+    /// The error from the most recent reload.
     suspected: Option<String>,
 }
 
 impl Trouble {
-    /// Whether an error is to be said: once, when it was there twice. Files that are copied one after the other do not fit each other for a
-    /// moment.
+    /// Records an error and returns whether to log it. An error is logged once, after it occurs
+    /// twice in a row, because files that are copied one at a time are briefly inconsistent.
     pub(in crate::transport) fn is_new(&mut self, error: &str) -> bool {
         let is_lasting = self.suspected.replace(error.to_owned()).as_deref() == Some(error);
         let is_new = is_lasting && self.error.as_deref() != Some(error);

@@ -1,6 +1,7 @@
-//! The certificate that clients see: read from its files, and again when they change.
+//! Loads the HTTPS certificate and reloads it when its files change.
 //!
-//! It may be of any authority that clients trust, since they check it and nodes do not. It makes nobody a node: those have other names.
+//! Only clients verify this certificate, so it may come from any CA that they trust. It contains no
+//! node identity and cannot authenticate a peer.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -19,34 +20,34 @@ use super::{CertificateError, CertificateFolder, provider};
 use crate::ports::error_chain;
 use crate::transport::config::CERTIFICATES_READ_INTERVAL_DEFAULT;
 
-/// What the HTTP server of a node speaks (ALPN).
+/// The ALPN protocol of the HTTP server.
 const ALPN: &[u8] = b"http/1.1";
 
-/// The certificate of a node's HTTP port, as its files have it.
+/// The reloadable certificate of a node's HTTP port.
 #[derive(Debug)]
 pub struct HttpsCertificate {
-    /// The certificate, and intermediate ones between it and an authority, if there are any.
+    /// Path of the certificate and any intermediate certificates.
     certificate: PathBuf,
     key: PathBuf,
     shown: Mutex<Shown>,
     trouble: Mutex<Trouble>,
 }
 
-/// What clients see.
+/// The certificate chain and key used for client handshakes.
 #[derive(Debug)]
 struct Shown {
     key: Arc<CertifiedKey>,
-    /// Of it and of the intermediate ones: without one of them it is worth nothing.
+    /// Start of the period in which every certificate in the chain is valid.
     from: SystemTime,
     until: SystemTime,
 }
 
 impl HttpsCertificate {
-    /// Loads the files.
+    /// Loads the certificate chain and its key.
     pub fn load(certificate: PathBuf, key: PathBuf) -> Result<Arc<Self>, CertificateError> {
         let shown = Shown::read(&certificate, &key)?;
         if !shown.is_valid() {
-            // The node does not stay away for that: the other regions need it, too.
+            // Start anyway, because other regions also depend on this node.
             let expires = humantime::format_rfc3339_seconds(shown.until);
             tracing::error!(certificate = %certificate.display(), %expires, "the HTTPS certificate is expired or not yet valid, so clients will reject it; \
                  replace the certificate");
@@ -59,18 +60,19 @@ impl HttpsCertificate {
         }))
     }
 
-    /// When clients begin to refuse it.
+    /// Returns the earliest expiry time in the certificate chain.
     pub fn expires(&self) -> SystemTime {
         self.shown.lock().until
     }
 
-    /// Whether its files hold something else that cannot be used.
+    /// Returns whether the files have changed but could not be reloaded.
     pub fn is_outdated(&self) -> bool {
         self.trouble.lock().error.is_some()
     }
 
-    /// What a server needs to show it. Sessions are resumed, unlike those between nodes: the server asks for no certificate that
-    /// could have expired since.
+    /// Returns a TLS server configuration that presents this certificate. Unlike on peer
+    /// connections, session resumption is enabled, because no client certificate is involved that
+    /// could expire.
     pub fn server_config(self: &Arc<Self>) -> Arc<ServerConfig> {
         let mut config = ServerConfig::builder_with_provider(provider())
             .with_safe_default_protocol_versions()
@@ -81,7 +83,7 @@ impl HttpsCertificate {
         Arc::new(config)
     }
 
-    /// Reads the files from time to time, for as long as somebody uses it.
+    /// Spawns a task that periodically reloads the files until the certificate is dropped.
     pub fn follow_files(self: &Arc<Self>) {
         let followed = Arc::downgrade(self);
         let read = move || {
@@ -93,7 +95,7 @@ impl HttpsCertificate {
         tokio::spawn(follow(CERTIFICATES_READ_INTERVAL_DEFAULT, read));
     }
 
-    /// Reads the files, and shows what they hold now if that can be used.
+    /// Reloads the files and switches to the new certificate if it is usable.
     pub(super) fn read_files(&self) {
         let changed = self.change();
         let mut trouble = self.trouble.lock();
@@ -142,7 +144,7 @@ impl Shown {
             key: key_path.to_owned(),
             command: command.clone(),
         };
-        // Some tools write the intermediate ones first; in a handshake the server's own must be.
+        // Some tools write the intermediates first, but TLS requires the leaf certificate first.
         let own = place_of_key(&chain, &key).ok_or_else(mismatch)?;
         chain[..=own].rotate_right(1);
         let (mut from, mut until) = validity_of(&certificate.display().to_string(), &chain[0])?;

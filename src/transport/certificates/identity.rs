@@ -1,7 +1,7 @@
-//! The names inside certificates: how they are written, and how they are read back.
+//! Encodes and parses the identities in certificates.
 //!
-//! Reading trusts nothing: the bytes come from a peer or from a disk. Whether the certificate was signed by the
-//! right authority is not decided here.
+//! All input is untrusted, since it comes from a peer or from disk. This module does not verify
+//! signatures.
 
 use std::fmt;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
@@ -20,10 +20,10 @@ use super::{CertificateError, CertificateFiles};
 /// Scheme of the URI that carries a node's full name.
 const URI_SCHEME: &str = "atoll://";
 
-/// What an authority's common name begins with; the cluster's name follows.
+/// Prefix of a CA's common name, followed by the cluster name.
 const AUTHORITY_PREFIX: &str = "Atoll cluster ";
 
-/// The full name of a node, as its certificate carries it.
+/// The fully qualified node name in a certificate.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct NodeName {
     pub cluster: ClusterName,
@@ -32,17 +32,17 @@ pub struct NodeName {
 }
 
 impl NodeName {
-    /// `NODE.REGION.CLUSTER.atoll`: what TLS checks when the node is dialled.
+    /// Returns `NODE.REGION.CLUSTER.atoll`, the server name that TLS verifies when the node is
+    /// dialed.
     pub fn dns_name(&self) -> String {
         format!("{}.{}.{}.atoll", self.node, self.region, self.cluster)
     }
 
-    /// `atoll://CLUSTER/REGION/NODE`: where a peer's identity is read from.
+    /// Returns `atoll://CLUSTER/REGION/NODE`, the URI that carries the node's identity.
     pub fn uri(&self) -> String {
         format!("{URI_SCHEME}{}/{}/{}", self.cluster, self.region, self.node)
     }
 
-    /// The name that a certificate gives.
     pub fn of(identity: &PeerIdentity) -> Self {
         Self {
             cluster: identity.cluster,
@@ -51,7 +51,7 @@ impl NodeName {
         }
     }
 
-    /// Checks that the certificate in a node's files is of this node.
+    /// Checks that the certificate loaded from `files` was issued to this node.
     pub fn check(&self, found: &PeerIdentity, files: &CertificateFiles) -> Result<(), CertificateError> {
         let found = Self::of(found);
         if found == *self {
@@ -75,17 +75,16 @@ impl fmt::Display for NodeName {
     }
 }
 
-/// The common name of a cluster's authority.
 pub(super) fn authority_common_name(cluster: ClusterName) -> String {
     format!("{AUTHORITY_PREFIX}{cluster}")
 }
 
-/// Who the certificate of a peer says it is.
+/// Parses the identity claimed by a peer's certificate.
 pub fn identity_of(der: &[u8]) -> Result<PeerIdentity, CertificateError> {
     identity_in("the peer's certificate", der)
 }
 
-/// As [`identity_of`], with the words that errors call the certificate by.
+/// Like [`identity_of`], but names the certificate `subject` in errors.
 pub(super) fn identity_in(subject: &str, der: &[u8]) -> Result<PeerIdentity, CertificateError> {
     let certificate = parse(subject, der)?;
     let names = certificate
@@ -120,7 +119,7 @@ pub(super) fn identity_in(subject: &str, der: &[u8]) -> Result<PeerIdentity, Cer
     })
 }
 
-/// The cluster that an authority's certificate names; `subject` is what errors call the certificate.
+/// Parses the cluster name from a CA certificate. `subject` names the certificate in errors.
 pub fn cluster_of_authority(subject: &str, der: &[u8]) -> Result<ClusterName, CertificateError> {
     let certificate = parse(subject, der)?;
     check_is_authority(subject, &certificate)?;
@@ -136,8 +135,8 @@ pub fn cluster_of_authority(subject: &str, der: &[u8]) -> Result<ClusterName, Ce
         .map_err(|source| name_error(subject, source))
 }
 
-/// Refuses what is not an authority's certificate. Others than `atoll certs` makes may have any name: the cluster stands in
-/// the certificates that they issue.
+/// Checks that `der` is a CA certificate. An external CA may have any name, because the node
+/// certificates identify the cluster.
 pub(super) fn check_authority(subject: &str, der: &[u8]) -> Result<(), CertificateError> {
     check_is_authority(subject, &parse(subject, der)?)
 }
@@ -149,25 +148,25 @@ fn check_is_authority(subject: &str, certificate: &X509Certificate<'_>) -> Resul
     Err(malformed(subject, "it is not a CA certificate"))
 }
 
-/// An authority's fingerprint, as far as people need it to tell it from others, and when it expires. What does not parse was
-/// refused before.
+/// Returns a CA's abbreviated fingerprint, for display, and its expiry time. The certificate must
+/// already have been validated.
 pub(in crate::transport) fn authority_of(der: &[u8]) -> (String, SystemTime) {
     let expires = validity_of("", der).map_or(UNIX_EPOCH, |(_, until)| until);
     (fingerprint_of(der)[..16].to_owned(), expires)
 }
 
-/// The SHA-256 fingerprint of a certificate, in 64 digits.
+/// Returns a certificate's SHA-256 fingerprint as 64 hex digits.
 pub(super) fn fingerprint_of(der: &[u8]) -> String {
     hex::encode(ring::digest::digest(&ring::digest::SHA256, der).as_ref())
 }
 
-/// The public key of a certificate, with its kind.
+/// Returns a certificate's public key, including the algorithm identifier.
 pub(super) fn public_key_of(der: &[u8]) -> Option<SubjectPublicKeyInfoDer<'static>> {
     let (_, certificate) = X509Certificate::from_der(der).ok()?;
     Some(certificate.public_key().raw.to_vec().into())
 }
 
-/// From when and until when a certificate is valid.
+/// Returns the start and end of a certificate's validity period.
 pub(super) fn validity_of(subject: &str, der: &[u8]) -> Result<(SystemTime, SystemTime), CertificateError> {
     let certificate = parse(subject, der)?;
     let validity = certificate.validity();
@@ -196,7 +195,8 @@ fn name_error(subject: &str, source: NameError) -> CertificateError {
     }
 }
 
-/// Times before 1970 count as 1970: such a certificate expired long ago, which is all that matters.
+/// Converts a Unix time, clamping it to the epoch. Earlier times are equivalent for validity
+/// checks.
 fn system_time(unix_seconds: i64) -> SystemTime {
     UNIX_EPOCH + Duration::from_secs(u64::try_from(unix_seconds).unwrap_or(0))
 }

@@ -1,7 +1,8 @@
-//! Loads what a node needs to prove who it is and to check who others are, and refuses what peers would refuse.
+//! Loads a node's certificate, key and trusted CAs, and applies the same checks as its peers will.
 //!
-//! Whatever is wrong is found here, with the file and the command that repairs it; in a handshake it would show as a peer's
-//! alert only. Files may be as other tools write them: several authorities, intermediate ones, text around the sections.
+//! Errors found here name the file and the command that fixes it, whereas a failed handshake would
+//! only yield a TLS alert. Files from other tools are supported, including multiple CAs,
+//! intermediate certificates and text around the PEM sections.
 
 use std::collections::HashSet;
 use std::path::{Path, PathBuf};
@@ -15,43 +16,44 @@ use super::files::{read_certificates, read_key, read_revoked};
 use super::identity::{check_authority, identity_in, public_key_of, validity_of};
 use super::{CertificateError, CertificateFolder, NodeName, Revoked, verify};
 
-/// The files that a node needs.
+/// Paths of a node's TLS files.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct CertificateFiles {
-    /// The certificates of the authorities that it trusts.
+    /// The bundle of trusted CA certificates.
     pub authority: PathBuf,
-    /// The node's certificate, and intermediate ones between it and an authority, if there are any.
+    /// The node certificate and any intermediate certificates.
     pub certificate: PathBuf,
     pub key: PathBuf,
 }
 
-/// A node's certificate and key, and the authorities that it trusts: loaded, consistent and valid now.
+/// A node's certificate chain, key and trusted CAs, checked for consistency and validity at load
+/// time.
 #[derive(Debug, PartialEq, Eq)]
 pub struct NodeCertificates {
-    /// The authorities that it trusts, at least one. More while one takes the place of another.
+    /// The trusted CAs. Never empty, and contains several during CA rotation.
     pub authorities: Vec<CertificateDer<'static>>,
-    /// Those in the same file that have expired: good only for connections that were made before.
+    /// Expired CAs from the bundle. They remain trusted only for existing connections.
     pub expired_authorities: Vec<CertificateDer<'static>>,
-    /// The node's certificate, and behind it the intermediate ones.
+    /// The node certificate, followed by any intermediate certificates.
     pub chain: Vec<CertificateDer<'static>>,
-    /// The node's private key; its `Debug` shows nothing of it.
+    /// The node's private key. Its `Debug` output is redacted.
     pub key: PrivateKeyDer<'static>,
-    /// Who the certificate says this node is.
+    /// The identity in the node certificate.
     pub identity: PeerIdentity,
 }
 
 impl CertificateFiles {
-    /// Which certificates the node is to refuse though it trusts their authority.
+    /// Reads the revocation list from the CA bundle.
     pub(in crate::transport) fn revoked(&self) -> Result<Revoked, CertificateError> {
         read_revoked(&self.authority, &self.folder().init_command(None))
     }
 
-    /// The commands that repair are for the folder that the files are in.
+    /// Returns the directory containing the node certificate, for the commands suggested in errors.
     fn folder(&self) -> CertificateFolder {
         CertificateFolder::new(self.certificate.parent().unwrap_or(Path::new(".")))
     }
 
-    /// Why the node's own certificate is of no use, where it is on the list.
+    /// Returns the error reporting that this node's certificate was revoked.
     pub(in crate::transport) fn own_is_revoked(&self, own: &PeerIdentity) -> CertificateError {
         let command = self.folder().issue_command(Some((own.region, own.node)));
         CertificateError::Revoked {
@@ -76,7 +78,7 @@ impl NodeCertificates {
         });
         let reissue = || format!("{} --force", folder.issue_command(named));
         let key = read_key(&files.key, &reissue())?;
-        // Some tools write the intermediate ones first; in a handshake the node's own must be.
+        // Some tools write the intermediates first, but TLS requires the leaf certificate first.
         let Some(own) = place_of_key(&chain, &key) else {
             return Err(CertificateError::KeyMismatch {
                 path: files.certificate.clone(),
@@ -93,7 +95,7 @@ impl NodeCertificates {
             .skip(1)
             .chain(verify::anchor(&authorities, &chain, now))
         {
-            // Without one of them it is worth nothing.
+            // The certificate becomes unusable as soon as any of its issuers expires.
             let (_, until) = validity_of(&subject, issuer)?;
             identity.certificate_expires = identity.certificate_expires.min(until);
         }
@@ -107,7 +109,7 @@ impl NodeCertificates {
     }
 }
 
-/// The authorities in a file that are valid now, at least one, and the others.
+/// Loads a CA bundle and returns the currently valid CAs and the rest. Fails if no CA is valid.
 fn load_authorities(
     path: &Path,
     now: SystemTime,
@@ -122,7 +124,8 @@ fn load_authorities(
     }
     let renew = || format!("{} --force", folder.init_command(None));
     let validity = |authority: &CertificateDer<'_>| check_validity(path, authority, now, renew);
-    // One that has expired is no reason to refuse the others: it stays in the file until somebody removes it.
+    // An expired CA stays in the bundle until an operator removes it, and must not invalidate the
+    // other CAs.
     let first = validity(&authorities[0]);
     let mut seen = HashSet::new();
     authorities.retain(|authority| seen.insert(authority.clone()));
@@ -135,7 +138,7 @@ fn load_authorities(
     Ok((valid, expired))
 }
 
-/// Which of the certificates is for the private key.
+/// Returns the index of the certificate that matches `key`.
 pub(super) fn place_of_key(certificates: &[CertificateDer<'_>], key: &PrivateKeyDer<'_>) -> Option<usize> {
     let public_key = verify::public_key(key)?;
     certificates
@@ -143,7 +146,7 @@ pub(super) fn place_of_key(certificates: &[CertificateDer<'_>], key: &PrivateKey
         .position(|certificate| public_key_of(certificate).as_ref() == Some(&public_key))
 }
 
-/// Checks the node's certificate as those that it dials and those that dial it do.
+/// Verifies the node certificate as both a client and a server certificate, as peers will.
 fn check_as_peers_do(
     files: &CertificateFiles,
     (authorities, chain): (&[CertificateDer<'static>], &[CertificateDer<'static>]),
@@ -154,7 +157,7 @@ fn check_as_peers_do(
     use rustls::{CertificateError as Refusal, Error};
     let name = NodeName::of(identity).dns_name();
     verify::check_node(authorities, chain, &name, now).map_err(|source| match source {
-        // A bad signature is what an authority of the same name with another key looks like.
+        // A CA with the same name but a different key causes a bad signature.
         Error::InvalidCertificate(Refusal::UnknownIssuer | Refusal::BadSignature) => {
             CertificateError::NotOfAuthority {
                 path: files.certificate.clone(),
@@ -178,7 +181,7 @@ fn check_validity(
 ) -> Result<(), CertificateError> {
     let (from, until) = validity_of(&path.display().to_string(), certificate)?;
     let rfc3339 = |time| humantime::format_rfc3339_seconds(time).to_string();
-    // Both ends are valid moments (RFC 5280, 4.1.2.5).
+    // Both bounds are inclusive (RFC 5280, 4.1.2.5).
     if now > until {
         return Err(CertificateError::Expired {
             path: path.to_owned(),

@@ -1,18 +1,20 @@
-//! The cluster's authority and the certificates of its nodes.
+//! The cluster's certificate authority (CA) and node certificates.
 //!
-//! A node certificate names its node twice: as DNS name `NODE.REGION.CLUSTER.atoll`, which TLS checks when the node
-//! is dialled, and as URI `atoll://CLUSTER/REGION/NODE`, from which [`identity_of`] reads who a peer is. The
-//! authority's common name is `Atoll cluster NAME`; it signs nodes only, no other authorities. Certificates that other tools
-//! make need the two names of the node, and nothing else of this.
+//! A node certificate has two subject alternative names. TLS verifies the DNS name
+//! `NODE.REGION.CLUSTER.atoll` when the node is dialed. [`identity_of`] reads the peer's identity
+//! from the URI `atoll://CLUSTER/REGION/NODE`. The CA has the common name `Atoll cluster NAME` and
+//! signs only leaf certificates. Of these conventions, certificates from other tools need only the
+//! two node names.
 //!
-//! `ca.pem` may hold several authorities. So one can take the place of another while the cluster serves: first all nodes
-//! trust both, then they get certificates of the new one, then the old one goes. The same file says which certificates nodes refuse all the
-//! same, since their keys were stolen.
+//! `ca.pem` may contain several CAs, which allows rotation without downtime: add the new CA on all
+//! nodes, reissue the node certificates, then remove the old CA. The same file lists revoked
+//! certificates.
 //!
-//! Clients see another certificate, which [`HttpsCertificate`] reads. One that `atoll certs https` makes is of the same authority, and
-//! serves for nothing between nodes: it lacks the URI, and may be shown by servers only.
+//! Clients are served a separate certificate, loaded by [`HttpsCertificate`]. `atoll certs https`
+//! issues it from the same CA, but it cannot authenticate a peer because it has no URI and is valid
+//! only for servers.
 //!
-//! Private keys are written with mode 0600 and never overwritten unless the caller asks for it.
+//! Private keys are written with mode 0600 and are overwritten only on request.
 
 mod authority;
 mod dev;

@@ -1,9 +1,9 @@
-//! Certificates that nodes refuse though they trust their authority. The list stands in `ca.pem`, in lines beside the authorities, so it
-//! comes to all nodes as these do, and nobody can change it who cannot change those (decision 0034):
+//! The certificate revocation list. It is stored as text lines in `ca.pem`, so it is distributed
+//! with the CAs and protected by the same access controls (decision 0034):
 //!
 //! ```text
-//! revoked us-east-1 before 2026-11-28T09:47:39Z     all certificates of a node that were made before
-//! revoked 9f86d081884c7d659a2feaa0c55ad015a3bf4f…   one certificate, by its SHA-256 fingerprint
+//! revoked us-east-1 before 2026-11-28T09:47:39Z     all earlier certificates of a node
+//! revoked 9f86d081884c7d659a2feaa0c55ad015a3bf4f…   one certificate, by SHA-256 fingerprint
 //! ```
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -16,28 +16,27 @@ use crate::model::ids::NodeId;
 use super::authority::BACKDATED;
 use super::identity::{fingerprint_of, identity_of, validity_of};
 
-/// What such a line begins with.
+/// Prefix of a revocation line.
 const PREFIX: &str = "revoked ";
 
-/// The digits of a fingerprint.
+/// Number of hex digits in a SHA-256 fingerprint.
 const FINGERPRINT_DIGITS: usize = 64;
 
-/// The list.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(in crate::transport) struct Revoked {
-    /// Fingerprints.
+    /// Fingerprints of individually revoked certificates.
     certificates: BTreeSet<String>,
-    /// By node: all of its certificates that were made before.
+    /// Per-node cutoff. Certificates issued before this time are revoked.
     nodes: BTreeMap<NodeId, SystemTime>,
 }
 
-/// The lines of a text that belong to the list, each with its end.
+/// Returns the revocation lines in `text`, each ending in a newline.
 pub(super) fn lines_in(text: &str) -> String {
     let lines = text.lines().filter(|line| line.starts_with(PREFIX));
     lines.map(|line| format!("{line}\n")).collect()
 }
 
-/// The line for a node or a fingerprint, as somebody has given it; none where it is neither.
+/// Returns the revocation line for a node name or fingerprint, or `None` if `name` is neither.
 pub(super) fn line_for(name: &str, now: SystemTime) -> Option<String> {
     if let Some(fingerprint) = fingerprint_in(name) {
         return Some(format!("{PREFIX}{fingerprint}\n"));
@@ -47,7 +46,8 @@ pub(super) fn line_for(name: &str, now: SystemTime) -> Option<String> {
     Some(format!("{PREFIX}{node} before {now}\n"))
 }
 
-/// A fingerprint as tools write it: in capitals, maybe, with colons, and behind `sha256 Fingerprint=`.
+/// Parses and normalizes a fingerprint. Accepts uppercase digits, colons and a
+/// `sha256 Fingerprint=` prefix.
 fn fingerprint_in(text: &str) -> Option<String> {
     let digits = text.trim().rsplit('=').next()?;
     let digits = digits.replace(':', "").to_ascii_lowercase();
@@ -56,7 +56,7 @@ fn fingerprint_in(text: &str) -> Option<String> {
 }
 
 impl Revoked {
-    /// The list in the text of `ca.pem`; an error is the line that says nothing.
+    /// Parses the revocations in the contents of `ca.pem`. The error is the first malformed line.
     pub(super) fn parse(text: &str) -> Result<Self, &str> {
         let mut revoked = Self::default();
         for line in text.lines() {
@@ -83,7 +83,7 @@ impl Revoked {
         Some(())
     }
 
-    /// Takes in what another list has; whether there is anything new.
+    /// Merges `other` into this list and returns whether the list changed.
     pub(in crate::transport) fn extend(&mut self, other: Self) -> bool {
         let before = self.clone();
         self.certificates.extend(other.certificates);
@@ -94,7 +94,7 @@ impl Revoked {
         *self != before
     }
 
-    /// Whether the first certificate of a chain, or one of those behind it, is on the list.
+    /// Returns whether any certificate in `chain` is revoked.
     pub(in crate::transport) fn covers(&self, chain: &[CertificateDer<'_>]) -> bool {
         let is_named =
             |certificate: &CertificateDer<'_>| self.certificates.contains(&fingerprint_of(certificate));
@@ -106,7 +106,7 @@ impl Revoked {
         let Some(last) = identity.ok().and_then(|identity| self.nodes.get(&identity.node)) else {
             return false;
         };
-        // `<`: one that takes its place may be made in the same second.
+        // `<`: a replacement certificate may be issued in the same second.
         validity_of("", certificate).is_ok_and(|(from, _)| from + BACKDATED < *last)
     }
 }

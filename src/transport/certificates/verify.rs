@@ -1,4 +1,4 @@
-//! Whether a certificate is trusted: by the rules that TLS applies in a handshake, also outside of one.
+//! Certificate verification with the rules of a TLS handshake, also usable outside of a handshake.
 
 use std::sync::Arc;
 use std::time::{SystemTime, UNIX_EPOCH};
@@ -11,12 +11,12 @@ use rustls::server::danger::ClientCertVerifier;
 use rustls::server::{ParsedCertificate, WebPkiClientVerifier};
 use rustls::{CertificateError, Error, RootCertStore};
 
-/// What signs and verifies.
+/// Returns the `ring` crypto provider.
 pub(in crate::transport) fn provider() -> Arc<CryptoProvider> {
     Arc::new(rustls::crypto::ring::default_provider())
 }
 
-/// The authorities as TLS has them.
+/// Builds a root store from CA certificates.
 pub(in crate::transport) fn roots(
     authorities: &[CertificateDer<'static>],
 ) -> Result<Arc<RootCertStore>, Error> {
@@ -27,7 +27,7 @@ pub(in crate::transport) fn roots(
     Ok(Arc::new(roots))
 }
 
-/// Verifies those who dial.
+/// Builds the verifier for the certificates of incoming peers.
 pub(in crate::transport) fn client_verifier(
     authorities: &[CertificateDer<'static>],
 ) -> Result<Arc<dyn ClientCertVerifier>, Error> {
@@ -35,7 +35,7 @@ pub(in crate::transport) fn client_verifier(
     builder.build().map_err(|error| Error::General(error.to_string()))
 }
 
-/// The authority that a chain of certificates leads to.
+/// Returns the CA that `chain` verifies against at time `at`, if any.
 pub(in crate::transport) fn anchor<'a>(
     authorities: &'a [CertificateDer<'static>],
     chain: &[CertificateDer<'_>],
@@ -46,7 +46,7 @@ pub(in crate::transport) fn anchor<'a>(
         .find(|authority| check_client(std::slice::from_ref(*authority), chain, at).is_ok())
 }
 
-/// Checks a node's certificate, and those behind it, as those that it dials and those that dial it do.
+/// Verifies a node's certificate chain for both client and server authentication.
 pub(super) fn check_node(
     authorities: &[CertificateDer<'static>],
     chain: &[CertificateDer<'_>],
@@ -64,7 +64,8 @@ pub(super) fn check_node(
     Ok(())
 }
 
-/// Whether who trusts the authorities takes a server that shows these certificates, as far as names do not matter.
+/// Returns whether `chain` is a valid server chain for the given CAs, without checking the host
+/// name.
 pub(super) fn is_server(
     authorities: &[CertificateDer<'static>],
     chain: &[CertificateDer<'_>],
@@ -99,7 +100,7 @@ fn unix(time: SystemTime) -> UnixTime {
     UnixTime::since_unix_epoch(time.duration_since(UNIX_EPOCH).unwrap_or_default())
 }
 
-/// The public half of a private key, with its kind.
+/// Returns the public key for `key`, including the algorithm identifier.
 pub(super) fn public_key(key: &PrivateKeyDer<'_>) -> Option<SubjectPublicKeyInfoDer<'static>> {
     let key = provider().key_provider.load_private_key(key.clone_key()).ok()?;
     key.public_key().map(|public_key| public_key.into_owned())

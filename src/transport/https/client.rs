@@ -1,4 +1,4 @@
-//! What connects to HTTP servers: the authorities that it trusts, and connections that are used again.
+//! An HTTP client with connection pooling and configurable trusted CAs.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -23,8 +23,8 @@ use tower::Service;
 use super::HttpStream;
 use crate::transport::certificates::provider;
 
-/// Where systems keep the authorities that all their programs trust: Debian and Alpine, Fedora, openSUSE, macOS and the BSDs. The
-/// variable is that of OpenSSL and of many others.
+/// System CA bundle locations for Debian and Alpine, Fedora, openSUSE, and macOS and the BSDs. As
+/// in OpenSSL, `SSL_CERT_FILE` overrides them.
 const SYSTEM_AUTHORITIES: [&str; 4] = [
     "/etc/ssl/certs/ca-certificates.crt",
     "/etc/pki/tls/certs/ca-bundle.crt",
@@ -33,10 +33,10 @@ const SYSTEM_AUTHORITIES: [&str; 4] = [
 ];
 const AUTHORITIES_VARIABLE: &str = "SSL_CERT_FILE";
 
-/// Sends requests, whose bodies are all there unless it says otherwise. Clones share their connections.
+/// An HTTP client. Request bodies are fully buffered by default. Clones share the connection pool.
 pub type HttpClient<B = Full<Bytes>> = Client<Connector, B>;
 
-/// A client of one server. `connect_timeout` is for a connection with its handshake.
+/// Creates a client for a single server. `connect_timeout` includes the TLS handshake.
 pub fn http_client<B>(tls: Option<ClientTls>, connect_timeout: Duration) -> HttpClient<B>
 where
     B: Body + Send,
@@ -55,7 +55,7 @@ where
         .build(connector)
 }
 
-/// Why nobody can be trusted.
+/// An error setting up server certificate verification.
 #[derive(Debug, thiserror::Error)]
 pub enum TrustError {
     #[error("cannot read the CA certificates in {path}", path = .path.display())]
@@ -68,7 +68,7 @@ pub enum TrustError {
     Name(String),
 }
 
-/// How a client makes sure that a server is the one that it means.
+/// TLS settings for authenticating a server.
 #[derive(Debug, Clone)]
 pub struct ClientTls {
     config: Arc<ClientConfig>,
@@ -76,8 +76,8 @@ pub struct ClientTls {
 }
 
 impl ClientTls {
-    /// For a server whose certificate has this host name or IP address, and is of an authority in the file; without one, of an authority
-    /// that this system trusts.
+    /// Creates settings for the server with the given host name or IP address. Trusts the CAs in
+    /// the file `authorities`, or the system CAs if it is `None`.
     pub fn new(host: &str, authorities: Option<&Path>) -> Result<Self, TrustError> {
         let name = ServerName::try_from(host.to_owned()).map_err(|_| TrustError::Name(host.to_owned()))?;
         let config = ClientConfig::builder_with_provider(provider())
@@ -91,12 +91,12 @@ impl ClientTls {
         })
     }
 
-    /// Does the handshake on a connection.
+    /// Performs the TLS handshake on `stream`.
     pub async fn connect(self, stream: TcpStream) -> Result<HttpStream, ConnectError> {
         Ok(HttpStream::connect(stream, self.config, self.name).await?)
     }
 
-    /// For a connection whose bytes are read and written elsewhere.
+    /// Creates a TLS session for callers that perform the I/O themselves.
     pub fn session(&self) -> Result<ClientConnection, Error> {
         ClientConnection::new(Arc::clone(&self.config), self.name.clone())
     }
@@ -114,7 +114,7 @@ fn roots(authorities: Option<&Path>) -> Result<RootCertStore, TrustError> {
     let found = CertificateDer::pem_file_iter(&path).map_err(failed)?;
     let found: Vec<_> = found.collect::<Result<_, _>>().map_err(failed)?;
     let mut roots = RootCertStore::empty();
-    // Lists of systems have some that are too old to be understood.
+    // System bundles can contain legacy certificates that cannot be parsed.
     roots.add_parsable_certificates(found);
     if roots.is_empty() {
         return Err(TrustError::Empty { path });
@@ -131,39 +131,40 @@ fn system_authorities() -> Option<PathBuf> {
     named.map(PathBuf::from).or_else(usual)
 }
 
-/// Why there is no connection. Nothing was sent.
+/// An error establishing a connection. No request was sent.
 #[derive(Debug, thiserror::Error)]
 pub enum ConnectError {
     #[error("connection timed out after {} s", .0.as_secs())]
     TimedOut(Duration),
-    /// Why has a type without a name.
+    /// The TCP connection failed. The source is boxed because its type cannot be named.
     #[error("the server cannot be reached")]
     Unreachable(#[source] Box<dyn std::error::Error + Send + Sync>),
     #[error("the server does not use TLS: use an http:// address")]
     NoTls,
     #[error("the server's certificate was issued by an untrusted CA")]
     UnknownAuthority,
-    /// As `openssl req -x509` makes them by itself. Some clients take them.
+    /// The server presented a CA certificate, which `openssl req -x509` creates by default. Some
+    /// other clients accept these.
     #[error(
         "the server presented a CA certificate (CA:TRUE), which is not allowed: create a server \
          certificate with `atoll certs https`, or with basicConstraints=CA:FALSE"
     )]
     Authority,
-    /// What else is wrong with its certificate, or came of the handshake.
+    /// Any other certificate or handshake error.
     #[error("{0}")]
     Handshake(io::Error),
 }
 
 impl From<io::Error> for ConnectError {
-    /// Of a handshake.
+    /// Classifies a handshake error.
     fn from(error: io::Error) -> Self {
         use CertificateError::{BadSignature, Other, UnknownIssuer};
         let reason = error.get_ref().and_then(|inner| inner.downcast_ref::<Error>());
         match reason {
             Some(Error::InvalidMessage(InvalidMessage::InvalidContentType)) => Self::NoTls,
-            // A bad signature is what an authority of the same name with another key looks like.
+            // A CA with the same name but a different key causes a bad signature.
             Some(Error::InvalidCertificate(UnknownIssuer | BadSignature)) => Self::UnknownAuthority,
-            // The library has no other word for it.
+            // rustls has no dedicated variant for this error.
             Some(Error::InvalidCertificate(Other(other))) if other.to_string() == "CaUsedAsEndEntity" => {
                 Self::Authority
             }

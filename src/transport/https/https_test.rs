@@ -1,4 +1,4 @@
-//! Tests of HTTPS without any HTTP: bytes arrive, and who is not trusted is told why.
+//! Tests for the TLS layer beneath HTTPS: data transfer and certificate errors.
 
 use std::mem::MaybeUninit;
 use std::path::Path;
@@ -11,13 +11,13 @@ use tokio::net::{TcpListener, TcpStream};
 use super::test_certificate::TestCertificate;
 use super::{ClientTls, ConnectError, HttpStream, TrustError};
 
-/// A connection that has come to `listener`.
+/// Accepts one TLS connection on `listener`.
 async fn accept(listener: &TcpListener, test: &TestCertificate) -> std::io::Result<HttpStream> {
     let (stream, _) = listener.accept().await?;
     HttpStream::accept(stream, test.served().server_config()).await
 }
 
-/// Connects to a server with this certificate.
+/// Connects to a server that presents the test certificate. Returns the client and server streams.
 async fn connect(test: &TestCertificate, tls: ClientTls) -> Result<(HttpStream, HttpStream), ConnectError> {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let stream = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
@@ -29,7 +29,7 @@ async fn connect(test: &TestCertificate, tls: ClientTls) -> Result<(HttpStream, 
 async fn what_both_sides_send_at_once_arrives_and_so_does_the_end() {
     let test = TestCertificate::new();
     let (client, server) = connect(&test, test.trusted()).await.unwrap();
-    // More than all buffers between them hold.
+    // Larger than all socket and TLS buffers combined.
     let sent: Vec<u8> = (0..32_000_000_u32)
         .map(|number| number.to_le_bytes()[1])
         .collect();

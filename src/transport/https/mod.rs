@@ -1,6 +1,7 @@
-//! HTTPS: the connections of HTTP clients and servers, with TLS where their port speaks it. Decides nothing about requests.
+//! Connections for HTTP clients and servers, with optional TLS. Contains no request handling.
 //!
-//! The certificate that a node shows is in [`super::certificates`]. It says nothing between nodes, and theirs say nothing here.
+//! The HTTPS certificate is managed in [`super::certificates`] and is independent of the
+//! certificates used between nodes.
 
 mod client;
 mod stream;

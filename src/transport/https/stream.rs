@@ -1,7 +1,8 @@
-//! The bytes of one HTTP connection, which TLS encrypts where it is there. The library for TLS does no I/O; here it gets its socket.
+//! The byte stream of an HTTP connection, with optional TLS. Connects the sans-I/O rustls session
+//! to a socket.
 //!
-//! Reading and writing go on side by side: who sends much and reads nothing yet must not stop what it sends. No more is held back
-//! than one write of 64 KiB.
+//! Reads and writes progress independently, so a peer can keep sending while it is not yet reading.
+//! At most one write of 64 KiB is buffered.
 
 use std::io::{self, BufRead as _, ErrorKind, IoSlice, Write as _};
 use std::pin::Pin;
@@ -13,30 +14,31 @@ use rustls::{ClientConfig, ClientConnection, Connection, ServerConfig, ServerCon
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::TcpStream;
 
-/// The connection of an HTTP client.
+/// A plaintext or TLS connection that carries HTTP.
 #[derive(Debug)]
 pub enum HttpStream {
     Plain(TcpStream),
     Tls(Box<TlsStream>),
 }
 
-/// A connection with TLS, whose handshake is done.
+/// An established TLS connection.
 #[derive(Debug)]
 pub struct TlsStream {
     stream: TcpStream,
     session: Connection,
-    /// This side has said that it ends. What comes then is not looked at: the library has no word left to refuse it.
+    /// Whether `close_notify` was sent. Later input is ignored, because rustls could no longer send
+    /// an alert to reject it.
     is_ended: bool,
 }
 
 impl HttpStream {
-    /// Does a server's part of the handshake. Whoever calls bounds the time.
+    /// Performs the server side of the handshake. The caller must apply a timeout.
     pub async fn accept(stream: TcpStream, config: Arc<ServerConfig>) -> io::Result<Self> {
         let session = ServerConnection::new(config).map_err(invalid)?;
         TlsStream::begin(stream, Connection::Server(session)).await
     }
 
-    /// Does a client's part of the handshake, with a server of this name.
+    /// Performs the client side of the handshake, verifying the server against `name`.
     pub async fn connect(
         stream: TcpStream,
         config: Arc<ClientConfig>,
@@ -46,7 +48,7 @@ impl HttpStream {
         TlsStream::begin(stream, Connection::Client(session)).await
     }
 
-    /// What carries it: for who throws away what still comes behind the end.
+    /// Returns the underlying socket, for draining input after shutdown.
     pub fn socket(&mut self) -> &mut TcpStream {
         match self {
             Self::Plain(stream) => stream,
@@ -82,7 +84,7 @@ impl TlsStream {
         }
     }
 
-    /// Sends all that is encrypted.
+    /// Writes all pending TLS records to the socket.
     fn poll_send(&mut self, context: &mut Context<'_>) -> Poll<io::Result<()>> {
         while self.session.wants_write() {
             let mut socket = Socket {
@@ -97,7 +99,7 @@ impl TlsStream {
         Poll::Ready(Ok(()))
     }
 
-    /// Takes in what has come; how many bytes that were.
+    /// Reads and processes TLS records. Returns the number of bytes read.
     fn poll_receive(&mut self, context: &mut Context<'_>) -> Poll<io::Result<usize>> {
         let mut socket = Socket {
             stream: &mut self.stream,
@@ -105,7 +107,7 @@ impl TlsStream {
         };
         let received = ready!(waiting(self.session.read_tls(&mut socket)))?;
         if let Err(error) = self.session.process_new_packets() {
-            // The other side is told why, as far as that goes at once.
+            // Send the alert to the peer if that is possible without blocking.
             let _ = self.poll_send(context);
             return Poll::Ready(Err(invalid(error)));
         }
@@ -115,8 +117,8 @@ impl TlsStream {
     fn poll_read(&mut self, context: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         while !self.is_ended {
             let mut reader = self.session.reader();
-            // Copied from there. To let the library write into the buffer, all of it would have to be set to zero first, each time that
-            // somebody looks whether something has come: that is many times what a request has.
+            // Copy from the rustls buffer. Reading directly into `buffer` would require zeroing it
+            // on every poll, and it is many times larger than a typical request.
             if let Poll::Ready(decrypted) = waiting(reader.fill_buf()) {
                 let decrypted = decrypted?;
                 let bytes = decrypted.len().min(buffer.remaining());
@@ -124,7 +126,7 @@ impl TlsStream {
                 reader.consume(bytes);
                 return Poll::Ready(Ok(()));
             }
-            // The end of the connection is an error, unless the other side has said that it is one: then nothing is missing.
+            // EOF is an error unless the peer sent `close_notify`, which rules out truncation.
             ready!(self.poll_receive(context))?;
         }
         Poll::Ready(Ok(()))
@@ -135,10 +137,10 @@ impl TlsStream {
         context: &mut Context<'_>,
         write: impl FnOnce(&mut Writer<'_>) -> io::Result<usize>,
     ) -> Poll<io::Result<usize>> {
-        // What was taken before goes first, so that there is always room.
+        // Flush earlier data first, so that the session always has buffer space.
         ready!(self.poll_send(context))?;
         let taken = write(&mut self.session.writer())?;
-        // The rest goes with the next write, or when it is flushed.
+        // Any remainder is sent by the next write or flush.
         match self.poll_send(context) {
             Poll::Ready(Err(error)) => Poll::Ready(Err(error)),
             _ => Poll::Ready(Ok(taken)),
@@ -191,7 +193,7 @@ impl AsyncWrite for HttpStream {
 
     fn poll_shutdown(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
         if let Self::Tls(tls) = &mut *self {
-            // Said once, however often this is called.
+            // Repeated calls send only one alert.
             tls.session.send_close_notify();
             tls.is_ended = true;
             ready!(tls.poll_send(context))?;
@@ -200,13 +202,14 @@ impl AsyncWrite for HttpStream {
     }
 }
 
-/// A socket as the library for TLS wants it: what would have to wait is an error, and wakes the task later.
+/// Adapts an async socket to the synchronous I/O traits that rustls uses. Returns `WouldBlock` and
+/// registers the waker when the socket is not ready.
 struct Socket<'a, 'b> {
     stream: &'a mut TcpStream,
     context: &'a mut Context<'b>,
 }
 
-/// Turns that error back.
+/// Converts `WouldBlock` into `Poll::Pending`.
 fn waiting<T>(result: io::Result<T>) -> Poll<io::Result<T>> {
     match result {
         Err(error) if error.kind() == ErrorKind::WouldBlock => Poll::Pending,

@@ -1,4 +1,4 @@
-//! A certificate for tests of HTTPS at 127.0.0.1, of an authority of its own.
+//! An HTTPS test certificate for 127.0.0.1, issued by a temporary CA.
 
 use std::sync::Arc;
 use std::time::SystemTime;
@@ -29,7 +29,7 @@ impl TestCertificate {
         test
     }
 
-    /// Puts a new one in its place.
+    /// Replaces the certificate with a newly issued one.
     pub(crate) fn issue(&self, validity: Validity) {
         let authority = self.folder.load_authority().unwrap();
         let pair = authority.issue_https(&["127.0.0.1".to_owned()], validity);
@@ -38,13 +38,13 @@ impl TestCertificate {
             .unwrap();
     }
 
-    /// For a server.
+    /// Loads the certificate for use by a server.
     pub(crate) fn served(&self) -> Arc<HttpsCertificate> {
         let (certificate, key) = self.folder.https();
         HttpsCertificate::load(certificate, key).unwrap()
     }
 
-    /// For its clients.
+    /// Returns a client configuration that trusts the certificate's CA.
     pub(crate) fn trusted(&self) -> ClientTls {
         ClientTls::new("127.0.0.1", Some(&self.folder.authority_certificate())).unwrap()
     }

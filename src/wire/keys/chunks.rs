@@ -1,4 +1,4 @@
-//! Keys of the index of chunks: a chunk by its id, and a segment file by its number.
+//! Keys of the chunk index. Chunks are keyed by ID and segment files by number.
 
 use crate::model::chunk::ChunkOwner;
 use crate::model::object::ChunkId;
@@ -17,7 +17,7 @@ pub fn owner(owner: ChunkOwner) -> Vec<u8> {
     [&[OWNER_TAG][..], &owner.0].concat()
 }
 
-/// The key of a chunk.
+/// Returns the index key of a chunk.
 #[must_use]
 pub fn chunk(id: &ChunkId) -> [u8; 1 + ChunkId::BYTES] {
     let mut key = [CHUNK_TAG; 1 + ChunkId::BYTES];
@@ -25,22 +25,22 @@ pub fn chunk(id: &ChunkId) -> [u8; 1 + ChunkId::BYTES] {
     key
 }
 
-/// The keys of all chunks, from right behind one on if it is given.
+/// Returns the range of all chunk keys, or only the keys following `after` if it is set.
 #[must_use]
 pub fn chunks_after(after: Option<&ChunkId>) -> KeyRange {
     let mut range = KeyRange::of_prefix(vec![CHUNK_TAG]);
     if let Some(after) = after {
         range.from = chunk(after).to_vec();
-        // The shortest key that is greater: the same and a zero byte.
+        // Appending a zero byte gives the smallest greater key.
         range.from.push(0);
     }
     range
 }
 
-/// The chunk of a key.
+/// Extracts the chunk ID from a key.
 ///
 /// # Errors
-/// [`DecodeError`] when it is not that of a chunk.
+/// [`DecodeError`] if `bytes` is not a chunk key.
 pub fn decode_chunk(bytes: &[u8]) -> Result<ChunkId, DecodeError> {
     let mut reader = KeyReader::new("a chunk index key", bytes);
     if reader.u8()? != CHUNK_TAG {
@@ -54,23 +54,23 @@ pub fn decode_chunk(bytes: &[u8]) -> Result<ChunkId, DecodeError> {
     Ok(ChunkId::from_bytes(id))
 }
 
-/// The key of a segment.
+/// Returns the index key of a segment.
 #[must_use]
 pub fn segment(number: SegmentNumber) -> [u8; 5] {
     let [a, b, c, d] = number.0.to_be_bytes();
     [SEGMENT_TAG, a, b, c, d]
 }
 
-/// The keys of all segments.
+/// Returns the range of all segment keys.
 #[must_use]
 pub fn segments() -> KeyRange {
     KeyRange::of_prefix(vec![SEGMENT_TAG])
 }
 
-/// The segment of a key.
+/// Extracts the segment number from a key.
 ///
 /// # Errors
-/// [`DecodeError`] when it is not that of a segment.
+/// [`DecodeError`] if `bytes` is not a segment key.
 pub fn decode_segment(bytes: &[u8]) -> Result<SegmentNumber, DecodeError> {
     let mut reader = KeyReader::new("a segment key", bytes);
     if reader.u8()? != SEGMENT_TAG {

@@ -9,14 +9,11 @@ use crate::wire::keys::{KeyReader, meta};
 /// The key of a digest leaf.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct DigestKey {
-    /// The partition.
     pub partition: PartitionId,
-    /// The leaf.
     pub leaf: LeafId,
 }
 
 impl DigestKey {
-    /// The bytes.
     #[must_use]
     pub fn encode(self) -> Vec<u8> {
         let mut bytes = Vec::with_capacity(5);
@@ -26,10 +23,10 @@ impl DigestKey {
         bytes
     }
 
-    /// Takes bytes apart.
+    /// Parses an encoded key.
     ///
     /// # Errors
-    /// [`DecodeError`] when they are not such a key.
+    /// [`DecodeError`] if the key is malformed.
     pub fn decode(bytes: &[u8]) -> Result<Self, DecodeError> {
         let mut reader = KeyReader::new("a digest key", bytes);
         if reader.u8()? != meta::DIGEST_TAG {
@@ -46,7 +43,7 @@ impl DigestKey {
         Ok(key)
     }
 
-    /// All leaves of a partition.
+    /// Returns the range of a partition's leaf keys.
     #[must_use]
     pub fn partition_range(partition: PartitionId) -> KeyRange {
         let mut prefix = vec![meta::DIGEST_TAG];
@@ -55,16 +52,16 @@ impl DigestKey {
     }
 }
 
-/// The sum under a [`DigestKey`].
+/// Encodes the sum stored under a [`DigestKey`].
 #[must_use]
 pub fn encode_sum(sum: DigestSum) -> [u8; 16] {
     sum.0.to_be_bytes()
 }
 
-/// Reads what [`encode_sum`] wrote.
+/// Decodes the output of [`encode_sum`].
 ///
 /// # Errors
-/// [`DecodeError`] when the bytes are not sixteen.
+/// [`DecodeError`] if the input is not 16 bytes long.
 pub fn decode_sum(bytes: &[u8]) -> Result<DigestSum, DecodeError> {
     let bytes = bytes
         .try_into()

@@ -1,5 +1,6 @@
-//! Keys of remembered outcomes: (partition, kind, …), so that all of a partition is one range. Three kinds: the outcomes by
-//! namespace and idempotency key, the same in the order of time, by which they expire, and how many there are.
+//! Keys of idempotency records: (partition, kind, …), so each partition is one contiguous range.
+//! The three kinds are records by namespace and idempotency key, a time index for expiry, and
+//! tallies.
 
 use crate::model::hlc::WallTime;
 use crate::model::idempotency::{IdempotencyKey, IdempotencyScope};
@@ -8,24 +9,20 @@ use crate::wire::codec::DecodeError;
 use crate::wire::keys::row::KeyRange;
 use crate::wire::keys::{KeyReader, push_namespace};
 
-/// Outcomes.
 const OUTCOME_TAG: u8 = 0x01;
-/// Outcomes by time.
 const TIME_TAG: u8 = 0x02;
-/// How many there are.
 const TALLY_TAG: u8 = 0x03;
 
-/// The key of a remembered outcome.
+/// The key of an idempotency record.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct OutcomeKey {
-    /// The partition that decided.
+    /// The partition that executed the request.
     pub partition: PartitionId,
-    /// Under what it is remembered.
+    /// The request's namespace and idempotency key.
     pub scope: IdempotencyScope,
 }
 
 impl OutcomeKey {
-    /// The bytes.
     #[must_use]
     pub fn encode(&self) -> Vec<u8> {
         let mut bytes = front(self.partition, OUTCOME_TAG);
@@ -33,10 +30,10 @@ impl OutcomeKey {
         bytes
     }
 
-    /// Takes bytes apart.
+    /// Parses an encoded key.
     ///
     /// # Errors
-    /// [`DecodeError`] when they are not such a key.
+    /// [`DecodeError`] if the key is malformed.
     pub fn decode(bytes: &[u8]) -> Result<Self, DecodeError> {
         let mut reader = KeyReader::new("an idempotency record key", bytes);
         Ok(Self {
@@ -45,26 +42,25 @@ impl OutcomeKey {
         })
     }
 
-    /// All outcomes of a partition.
+    /// Returns the range of a partition's idempotency records.
     #[must_use]
     pub fn range(partition: PartitionId) -> KeyRange {
         KeyRange::of_prefix(front(partition, OUTCOME_TAG))
     }
 }
 
-/// The key that leads, in the order of time, to a remembered outcome.
+/// The key of an idempotency record's entry in the time index.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct OutcomeTimeKey {
-    /// The partition that decided.
+    /// The partition that executed the request.
     pub partition: PartitionId,
-    /// When.
+    /// When the outcome was recorded.
     pub at: WallTime,
-    /// Under what it is remembered.
+    /// The request's namespace and idempotency key.
     pub scope: IdempotencyScope,
 }
 
 impl OutcomeTimeKey {
-    /// The bytes.
     #[must_use]
     pub fn encode(&self) -> Vec<u8> {
         let mut bytes = front(self.partition, TIME_TAG);
@@ -73,10 +69,10 @@ impl OutcomeTimeKey {
         bytes
     }
 
-    /// Takes bytes apart.
+    /// Parses an encoded key.
     ///
     /// # Errors
-    /// [`DecodeError`] when they are not such a key.
+    /// [`DecodeError`] if the key is malformed.
     pub fn decode(bytes: &[u8]) -> Result<Self, DecodeError> {
         let mut reader = KeyReader::new("an idempotency time index key", bytes);
         Ok(Self {
@@ -86,20 +82,21 @@ impl OutcomeTimeKey {
         })
     }
 
-    /// All of a partition, oldest first.
+    /// Returns the range of a partition's time index, which sorts oldest first.
     #[must_use]
     pub fn range(partition: PartitionId) -> KeyRange {
         KeyRange::of_prefix(front(partition, TIME_TAG))
     }
 }
 
-/// Everything that a partition remembers.
+/// Returns the range of all idempotency data of a partition.
 #[must_use]
 pub fn partition_range(partition: PartitionId) -> KeyRange {
     KeyRange::of_prefix(partition.0.to_be_bytes().to_vec())
 }
 
-/// The key of how much a partition remembers: in all, or for one [holder](IdempotencyScope::holder).
+/// Returns the tally key for one [holder](IdempotencyScope::holder), or for the whole partition if
+/// `holder` is `None`.
 #[must_use]
 pub fn tally(partition: PartitionId, holder: Option<&Namespace>) -> Vec<u8> {
     let mut bytes = front(partition, TALLY_TAG);

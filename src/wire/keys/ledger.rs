@@ -1,5 +1,5 @@
-//! Keys of the conflict ledger: (time lost, partition, number). In order of time, so that the oldest go first and a
-//! listing goes on where it stopped.
+//! Conflict log keys: (resolution time, partition, number). Time order allows purging the oldest
+//! entries first and resuming a listing.
 
 use crate::model::hlc::WallTime;
 use crate::model::ids::PartitionId;
@@ -7,19 +7,18 @@ use crate::wire::codec::DecodeError;
 use crate::wire::keys::KeyReader;
 use crate::wire::keys::row::KeyRange;
 
-/// The key of a ledger entry.
+/// The key of a conflict log entry.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct LedgerKey {
-    /// When this region's resolution decided.
+    /// When this region resolved the conflict.
     pub lost_at: WallTime,
-    /// The partition that did.
+    /// The partition in which the conflict occurred.
     pub partition: PartitionId,
-    /// Counts the partition's ledger entries.
+    /// Sequence number among the partition's conflict log entries.
     pub number: u64,
 }
 
 impl LedgerKey {
-    /// The bytes.
     #[must_use]
     pub fn encode(self) -> Vec<u8> {
         let mut bytes = Vec::with_capacity(18);
@@ -29,7 +28,7 @@ impl LedgerKey {
         bytes
     }
 
-    /// All entries, of all partitions.
+    /// Returns the range of all entries across all partitions.
     #[must_use]
     pub fn whole_range() -> KeyRange {
         // No key has more than 18 bytes.
@@ -39,10 +38,10 @@ impl LedgerKey {
         }
     }
 
-    /// Takes bytes apart.
+    /// Parses an encoded key.
     ///
     /// # Errors
-    /// [`DecodeError`] when they are not such a key.
+    /// [`DecodeError`] if the key is malformed.
     pub fn decode(bytes: &[u8]) -> Result<Self, DecodeError> {
         let mut reader = KeyReader::new("a conflict log key", bytes);
         let key = Self {

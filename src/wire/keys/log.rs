@@ -1,4 +1,5 @@
-//! Log keys: (partition, index) for entries, and (partition, replica, seq) → index to find a replica's changes.
+//! Log keys: (partition, index) for entries, and (partition, replica, seq) → index to find a
+//! replica's changes.
 
 use crate::model::ids::{Incarnation, LogIndex, PartitionId, ReplicaId, Seq};
 use crate::wire::codec::DecodeError;
@@ -8,14 +9,11 @@ use crate::wire::keys::row::KeyRange;
 /// The key of a log entry.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct LogKey {
-    /// Its partition.
     pub partition: PartitionId,
-    /// Its place.
     pub index: LogIndex,
 }
 
 impl LogKey {
-    /// The bytes.
     #[must_use]
     pub fn encode(self) -> Vec<u8> {
         let mut bytes = Vec::with_capacity(10);
@@ -24,10 +22,10 @@ impl LogKey {
         bytes
     }
 
-    /// Takes bytes apart.
+    /// Parses an encoded key.
     ///
     /// # Errors
-    /// [`DecodeError`] when they are not a log key.
+    /// [`DecodeError`] if the key is malformed.
     pub fn decode(bytes: &[u8]) -> Result<Self, DecodeError> {
         let mut reader = KeyReader::new("a log key", bytes);
         let key = Self {
@@ -38,13 +36,13 @@ impl LogKey {
         Ok(key)
     }
 
-    /// All entries of a partition.
+    /// Returns the range of a partition's log entries.
     #[must_use]
     pub fn partition_range(partition: PartitionId) -> KeyRange {
         KeyRange::of_prefix(partition.0.to_be_bytes().to_vec())
     }
 
-    /// The entries of a partition from `first` up to, not including, `end`.
+    /// Returns the range of a partition's entries in `first..end`.
     #[must_use]
     pub fn range(partition: PartitionId, first: LogIndex, end: LogIndex) -> KeyRange {
         KeyRange {
@@ -62,19 +60,15 @@ impl LogKey {
     }
 }
 
-/// The key that leads from a commit's origin and first seq to its log entry.
+/// The index key that maps a commit's origin and first sequence number to its log entry.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct LogSeqKey {
-    /// The partition.
     pub partition: PartitionId,
-    /// The commit's origin.
     pub origin: ReplicaId,
-    /// The commit's first seq.
     pub first_seq: Seq,
 }
 
 impl LogSeqKey {
-    /// The bytes.
     #[must_use]
     pub fn encode(self) -> Vec<u8> {
         let region = self.origin.region.as_str().as_bytes();
@@ -87,10 +81,10 @@ impl LogSeqKey {
         bytes
     }
 
-    /// Takes bytes apart.
+    /// Parses an encoded key.
     ///
     /// # Errors
-    /// [`DecodeError`] when they are not such a key.
+    /// [`DecodeError`] if the key is malformed.
     pub fn decode(bytes: &[u8]) -> Result<Self, DecodeError> {
         let mut reader = KeyReader::new("a log seq key", bytes);
         let partition = PartitionId(reader.u16()?);
@@ -113,13 +107,13 @@ impl LogSeqKey {
         })
     }
 
-    /// All of a partition.
+    /// Returns the range of a partition's sequence index.
     #[must_use]
     pub fn partition_range(partition: PartitionId) -> KeyRange {
         KeyRange::of_prefix(partition.0.to_be_bytes().to_vec())
     }
 
-    /// The commits of `origin` whose first seq is from `first` up to, not including, `end`.
+    /// Returns the range of commits from `origin` whose first sequence number is in `first..end`.
     #[must_use]
     pub fn range(partition: PartitionId, origin: ReplicaId, first: Seq, end: Seq) -> KeyRange {
         KeyRange {
@@ -139,16 +133,16 @@ impl LogSeqKey {
     }
 }
 
-/// The index under a [`LogSeqKey`].
+/// Encodes the log index stored under a [`LogSeqKey`].
 #[must_use]
 pub fn encode_log_index(index: LogIndex) -> [u8; 8] {
     index.0.to_be_bytes()
 }
 
-/// Reads what [`encode_log_index`] wrote.
+/// Decodes the output of [`encode_log_index`].
 ///
 /// # Errors
-/// [`DecodeError`] when the bytes are not eight.
+/// [`DecodeError`] if the input is not 8 bytes long.
 pub fn decode_log_index(bytes: &[u8]) -> Result<LogIndex, DecodeError> {
     let bytes = bytes
         .try_into()

@@ -1,5 +1,5 @@
-//! Keys in `meta`: a tag byte, then what it is about. Tags are never renumbered; 0x01 is the folder's identity, which
-//! `storage` reads before anything else.
+//! Keys in the `meta` family: a tag byte followed by tag-specific fields. Tags are never
+//! renumbered. 0x01 is the data directory identity, which `storage` reads before anything else.
 
 use crate::model::access::AccessKeyId;
 use crate::model::ids::{PartitionId, RegionId};
@@ -10,35 +10,35 @@ use crate::wire::keys::KeyReader;
 const PARTITION_TAG: u8 = 0x02;
 /// Digest leaves: see [`crate::wire::keys::digest`].
 pub(crate) const DIGEST_TAG: u8 = 0x03;
-/// What operators have decided about links.
+/// Link pause states set by operators.
 const PAUSED_LINK_TAG: u8 = 0x04;
-/// The bootstrap of a region of several nodes.
+/// Bootstrap state of a multi-node region.
 const BOOTSTRAP_TAG: u8 = 0x05;
-/// How much namespaces take: see [`crate::wire::keys::usage`].
+/// Namespace usage: see [`crate::wire::keys::usage`].
 pub(crate) const USAGE_TAG: u8 = 0x0a;
 
-/// The stamps that this node's groups have promised.
 const CLOSED_TIMESTAMP_FLOOR_TAG: u8 = 0x06;
 
-/// The key of the stamp up to which this node gives none in leaderships that begin later.
+/// Returns the key of the closed timestamp floor. Whenever this node later becomes a leader, it
+/// assigns only timestamps above the floor.
 #[must_use]
 pub fn closed_timestamp_floor() -> [u8; 1] {
     [CLOSED_TIMESTAMP_FLOOR_TAG]
 }
 
-/// The region has removed this node.
 const EXPELLED_TAG: u8 = 0x08;
 
-/// The key that is there, without a value, when the region has removed this node.
+/// Returns the key of an empty marker that exists if this node was removed from its region.
 #[must_use]
 pub fn expelled() -> [u8; 1] {
     [EXPELLED_TAG]
 }
 
-/// What keys of clients are, as this node has accepted it.
+/// Access key versions accepted by this node.
 const ACCEPTED_KEY_TAG: u8 = 0x09;
 
-/// The key of what a key of a client is, as this node has accepted it last. The value is signed like the key's record.
+/// Returns the storage key for the last version of an access key that this node accepted. The value
+/// is signed like the access key's record.
 #[must_use]
 pub fn accepted_key(id: AccessKeyId) -> Vec<u8> {
     let mut bytes = vec![ACCEPTED_KEY_TAG];
@@ -46,16 +46,16 @@ pub fn accepted_key(id: AccessKeyId) -> Vec<u8> {
     bytes
 }
 
-/// All keys of [`accepted_key`].
+/// Returns the range of all [`accepted_key`] keys.
 #[must_use]
 pub fn accepted_keys() -> crate::wire::keys::row::KeyRange {
     crate::wire::keys::row::KeyRange::of_prefix(vec![ACCEPTED_KEY_TAG])
 }
 
-/// The client's key of an [`accepted_key`] key.
+/// Extracts the access key ID from an [`accepted_key`] key.
 ///
 /// # Errors
-/// [`DecodeError`] when it is not one.
+/// [`DecodeError`] if the key is malformed.
 pub fn decode_accepted_key(bytes: &[u8]) -> Result<AccessKeyId, DecodeError> {
     let mut reader = KeyReader::new("an accepted access key", bytes);
     if reader.u8()? != ACCEPTED_KEY_TAG {
@@ -66,32 +66,33 @@ pub fn decode_accepted_key(bytes: &[u8]) -> Result<AccessKeyId, DecodeError> {
     id.ok_or_else(|| reader.error("its access key ID is not valid"))
 }
 
-/// Whether partitions have what other regions had when the data folder was made.
+/// Per-partition flags that record whether the initial resync is complete.
 const FILLED_TAG: u8 = 0x07;
 
-/// The key of whether a partition has what the other regions had when its data folder was made. Without it, it has.
+/// Returns the key of a partition's synced flag, which records whether it has the data that other
+/// regions held when the data directory was created. An absent flag means synced.
 #[must_use]
 pub fn filled(partition: PartitionId) -> [u8; 3] {
     let [high, low] = partition.0.to_be_bytes();
     [FILLED_TAG, high, low]
 }
 
-/// Whether a key is a [`filled`] one.
+/// Returns whether `key` was produced by [`filled`].
 #[must_use]
 pub fn is_filled_key(key: &[u8]) -> bool {
     key.first() == Some(&FILLED_TAG)
 }
 
-/// The value of [`filled`].
+/// Encodes the value stored under [`filled`].
 #[must_use]
 pub fn encode_filled(is_filled: bool) -> [u8; 1] {
     [u8::from(is_filled)]
 }
 
-/// Reads what [`encode_filled`] wrote.
+/// Decodes the output of [`encode_filled`].
 ///
 /// # Errors
-/// [`DecodeError`].
+/// [`DecodeError`] if the input is malformed.
 pub fn decode_filled(bytes: &[u8]) -> Result<bool, DecodeError> {
     match bytes {
         [0] => Ok(false),
@@ -103,20 +104,20 @@ pub fn decode_filled(bytes: &[u8]) -> Result<bool, DecodeError> {
     }
 }
 
-/// The key of a partition's state.
+/// Returns the key of a partition's state.
 #[must_use]
 pub fn partition_state(partition: PartitionId) -> [u8; 3] {
     let [high, low] = partition.0.to_be_bytes();
     [PARTITION_TAG, high, low]
 }
 
-/// The key of what this node knows of the bootstrap of its region.
+/// Returns the key of this node's region bootstrap state.
 #[must_use]
 pub fn bootstrap() -> [u8; 1] {
     [BOOTSTRAP_TAG]
 }
 
-/// The key of what an operator has decided about the links to a region.
+/// Returns the key of the operator-set pause state for the links to `region`.
 #[must_use]
 pub fn paused_link(region: &RegionId) -> Vec<u8> {
     let mut bytes = vec![PAUSED_LINK_TAG];
@@ -124,16 +125,16 @@ pub fn paused_link(region: &RegionId) -> Vec<u8> {
     bytes
 }
 
-/// All keys of [`paused_link`].
+/// Returns the range of all [`paused_link`] keys.
 #[must_use]
 pub fn paused_links() -> crate::wire::keys::row::KeyRange {
     crate::wire::keys::row::KeyRange::of_prefix(vec![PAUSED_LINK_TAG])
 }
 
-/// The region of a [`paused_link`] key.
+/// Extracts the region from a [`paused_link`] key.
 ///
 /// # Errors
-/// [`DecodeError`] when it is not one.
+/// [`DecodeError`] if the key is malformed.
 pub fn decode_paused_link(bytes: &[u8]) -> Result<RegionId, DecodeError> {
     let mut reader = KeyReader::new("a paused link", bytes);
     if reader.u8()? != PAUSED_LINK_TAG {

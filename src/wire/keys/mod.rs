@@ -1,4 +1,4 @@
-//! Typed storage keys, one file per key family. Nothing else builds or takes apart key bytes.
+//! Typed storage keys, one module per key family. All key encoding and decoding happens here.
 
 pub mod chunks;
 pub mod digest;
@@ -15,7 +15,8 @@ pub mod usage;
 
 use crate::wire::codec::DecodeError;
 
-/// The first key after all that start with `prefix`; empty when there is none (all bytes are 0xff).
+/// Returns the exclusive upper bound of the keys that start with `prefix`. The result is empty if
+/// no bound exists because all bytes are 0xff.
 #[must_use]
 pub fn end_of_prefix(prefix: &[u8]) -> Vec<u8> {
     let mut end = prefix.to_vec();
@@ -28,7 +29,7 @@ pub fn end_of_prefix(prefix: &[u8]) -> Vec<u8> {
     end
 }
 
-/// Takes keys apart from the front.
+/// A cursor that reads the fields of a key in order.
 struct KeyReader<'a> {
     what: &'static str,
     rest: &'a [u8],

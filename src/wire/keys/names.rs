@@ -1,5 +1,6 @@
-//! Keys of the listing index: (namespace, type, key). The partition plays no part, so a listing is one scan. Objects that a delete marker hides
-//! stand under a type of their own: however many there are, a listing of the others does not see them.
+//! Listing index keys: (namespace, type, key). Keys do not include the partition, so a listing is a
+//! single scan. Objects hidden by an S3 delete marker use a separate type tag, so ordinary listings
+//! never scan them.
 
 use crate::model::ids::{Key, Namespace};
 use crate::model::record::{RecordId, RecordType};
@@ -8,25 +9,23 @@ use crate::wire::codec::DecodeError;
 use crate::wire::keys::row::KeyRange;
 use crate::wire::keys::{KeyReader, end_of_prefix, push_namespace};
 
-/// The type of objects that are hidden; no [`RecordType`] has it.
+/// Type tag for hidden objects. No [`RecordType`] uses this value.
 const HIDDEN_OBJECT_TAG: u8 = 8;
 
 /// The key of a listing entry.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct NameKey(pub RecordId);
 
-/// Which entries to list.
+/// Selects the entries of a listing.
 #[derive(Debug, Clone, Copy)]
 pub struct Listing<'a> {
-    /// Of this namespace.
     pub namespace: &'a Namespace,
-    /// Of this type.
     pub record_type: RecordType,
-    /// Of objects: those that are hidden instead of those that are not.
+    /// Lists hidden objects instead of visible objects.
     pub is_hidden: bool,
-    /// Whose keys start so.
+    /// Only keys with this prefix are listed.
     pub prefix: &'a str,
-    /// Whose keys come after this one.
+    /// Only keys greater than this key are listed.
     pub after: Option<&'a str>,
 }
 
@@ -47,29 +46,29 @@ fn encoded(record: &RecordId, is_hidden: bool) -> Vec<u8> {
 }
 
 impl NameKey {
-    /// The bytes, of a record that is not hidden.
+    /// Encodes the key of a visible record.
     #[must_use]
     pub fn encode(record: &RecordId) -> Vec<u8> {
         encoded(record, false)
     }
 
-    /// The bytes under which this summary of a record stands.
+    /// Encodes the key under which `summary` is stored, which depends on whether it is hidden.
     #[must_use]
     pub fn encode_for(record: &RecordId, summary: &Summary) -> Vec<u8> {
         encoded(record, summary.is_hidden())
     }
 
-    /// The bytes under which the summary of a record may stand. There is one at most.
+    /// Returns every key under which a record's summary may be stored. At most one of them exists.
     pub fn encode_all(record: &RecordId) -> impl Iterator<Item = Vec<u8>> {
         let hidden = (record.record_type == RecordType::Object).then_some(true);
         let places = std::iter::once(false).chain(hidden);
         places.map(|is_hidden| encoded(record, is_hidden))
     }
 
-    /// Takes bytes apart.
+    /// Parses an encoded key.
     ///
     /// # Errors
-    /// [`DecodeError`] when they are not such a key.
+    /// [`DecodeError`] if the key is malformed.
     pub fn decode(bytes: &[u8]) -> Result<Self, DecodeError> {
         let mut reader = KeyReader::new("a listing key", bytes);
         let namespace = reader.namespace()?;
@@ -85,7 +84,7 @@ impl NameKey {
         Ok(Self(RecordId::new(namespace, record_type, key)))
     }
 
-    /// The entries of a listing.
+    /// Returns the key range of a listing.
     #[must_use]
     pub fn range(listing: &Listing<'_>) -> KeyRange {
         let base = type_prefix(listing.namespace, listing.record_type, listing.is_hidden);
@@ -96,22 +95,23 @@ impl NameKey {
             let mut from = base;
             from.extend_from_slice(after.as_bytes());
             from.push(0);
-            // The later of the two starts: `after` may lie before the prefix.
+            // Use the later start, because `after` may sort before the prefix.
             range.from = range.from.max(from);
-            // It may lie after it too: then the range is empty, and still not back to front, which stores refuse.
+            // `after` may also sort past the prefix. Make the range empty in that case, not
+            // inverted.
             range.to = range.to.max(range.from.clone());
         }
         range
     }
 
-    /// What is left of a listing behind all keys that start with `passed`.
+    /// Returns the part of a listing's range that follows all keys starting with `passed`.
     #[must_use]
     pub fn range_behind(listing: &Listing<'_>, passed: &str) -> KeyRange {
         let mut range = Self::range(listing);
         let mut prefix = type_prefix(listing.namespace, listing.record_type, listing.is_hidden);
         prefix.extend_from_slice(passed.as_bytes());
         range.from = range.from.max(end_of_prefix(&prefix));
-        // As above.
+        // Avoid an inverted range.
         range.to = range.to.max(range.from.clone());
         range
     }

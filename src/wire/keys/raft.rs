@@ -1,6 +1,6 @@
-//! Keys of the agreement inside a region, one raft group for each partition: (partition, kind, …), so that all of a
-//! group is one range. Kinds: the vote, the purge mark, what was applied, the entries by index, and what is left of a copy that
-//! was given up.
+//! Keys of the per-partition Raft groups: (partition, kind, …), so each group is one contiguous
+//! range. The kinds are the vote, the last purged log ID, the applied state, entries by index, and
+//! the dropped-replica marker.
 
 use crate::model::ids::PartitionId;
 use crate::model::raft::RaftIndex;
@@ -8,58 +8,55 @@ use crate::wire::codec::DecodeError;
 use crate::wire::keys::KeyReader;
 use crate::wire::keys::row::KeyRange;
 
-/// The vote.
 const VOTE_TAG: u8 = 0x01;
-/// The id of the last purged entry.
+/// The last purged log ID.
 const PURGED_TAG: u8 = 0x02;
-/// The id of the last applied entry, and the members.
+/// The last applied log ID and the membership.
 const APPLIED_TAG: u8 = 0x03;
-/// Entries.
 const ENTRY_TAG: u8 = 0x04;
-/// What is left of a copy that was given up.
+/// The marker left by a dropped replica.
 const DROPPED_TAG: u8 = 0x05;
 
-/// The key of a group's vote.
+/// Returns the key of a group's vote.
 #[must_use]
 pub fn vote(partition: PartitionId) -> [u8; 3] {
     front(partition, VOTE_TAG)
 }
 
-/// The key of the id of the last entry that was purged.
+/// Returns the key of the last purged log ID.
 #[must_use]
 pub fn purged(partition: PartitionId) -> [u8; 3] {
     front(partition, PURGED_TAG)
 }
 
-/// The key of the id of the last entry that was applied, in the same write as the rows, and of the members as of then.
+/// Returns the key of the last applied log ID and the membership at that entry. The value is
+/// written atomically with the rows.
 #[must_use]
 pub fn applied(partition: PartitionId) -> [u8; 3] {
     front(partition, APPLIED_TAG)
 }
 
-/// The key of what is left of a copy that this node has given up: it outlives the copy, and the next one.
+/// Returns the key of the marker left by a dropped replica. The marker is retained even if the node
+/// hosts the partition again.
 #[must_use]
 pub fn dropped(partition: PartitionId) -> [u8; 3] {
     front(partition, DROPPED_TAG)
 }
 
-/// Everything of a group.
+/// Returns the range of all keys of a group.
 #[must_use]
 pub fn group_range(partition: PartitionId) -> KeyRange {
     KeyRange::of_prefix(partition.0.to_be_bytes().to_vec())
 }
 
-/// The key of an entry.
+/// The key of a Raft log entry.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct RaftEntryKey {
-    /// The partition whose group it is.
     pub partition: PartitionId,
-    /// Its place.
     pub index: RaftIndex,
 }
 
 impl RaftEntryKey {
-    /// The bytes.
     #[must_use]
     pub fn encode(self) -> Vec<u8> {
         let mut bytes = Vec::with_capacity(11);
@@ -68,10 +65,10 @@ impl RaftEntryKey {
         bytes
     }
 
-    /// Takes bytes apart.
+    /// Parses an encoded key.
     ///
     /// # Errors
-    /// [`DecodeError`] when they are not such a key.
+    /// [`DecodeError`] if the key is malformed.
     pub fn decode(bytes: &[u8]) -> Result<Self, DecodeError> {
         let mut reader = KeyReader::new("a Raft entry key", bytes);
         let partition = PartitionId(reader.u16()?);
@@ -83,7 +80,8 @@ impl RaftEntryKey {
         Ok(Self { partition, index })
     }
 
-    /// The entries of a group from `first` up to, not including, `end`; with [`RaftIndex::END`] all from `first` on.
+    /// Returns the range of a group's entries in `first..end`. Use [`RaftIndex::END`] for an
+    /// open-ended range.
     #[must_use]
     pub fn range(partition: PartitionId, first: RaftIndex, end: RaftIndex) -> KeyRange {
         let key = |index| Self { partition, index }.encode();

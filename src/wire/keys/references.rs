@@ -1,35 +1,31 @@
-//! Keys of the index of references to chunks: (chunk, kind, who refers to it). It is a node's own, and made of its rows and manifests. Values are
-//! empty, but for that of [`Referrer::Nobody`].
+//! Keys of the chunk reference index: (chunk, kind, referrer). The index is node-local and derived
+//! from the node's rows and manifests. Values are empty except for [`Referrer::Nobody`].
 
 use crate::model::object::ChunkId;
 use crate::wire::codec::DecodeError;
 use crate::wire::keys::KeyReader;
 use crate::wire::keys::row::{KeyRange, RowKey};
 
-/// That there are none: before all others.
+/// The unreferenced marker, which sorts before a chunk's references.
 const NOBODY_TAG: u8 = 0x00;
-/// Rows.
 const ROW_TAG: u8 = 0x01;
-/// Manifests.
 const MANIFEST_TAG: u8 = 0x02;
 
-/// Who refers to a chunk.
+/// The source of a chunk reference.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Referrer {
-    /// A version of an object, or the part of an upload.
+    /// An object version or a multipart upload part.
     Row(RowKey),
-    /// A chunk that names others. One that refers to itself says only that it is a manifest.
+    /// A manifest that lists the chunk. A self-reference only marks the chunk as a manifest.
     Manifest(ChunkId),
-    /// Nobody did when somebody looked; the value says when that was.
+    /// Marks a chunk that a scan found unreferenced. The value is the time of that scan.
     Nobody,
 }
 
 /// The key of a reference.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ReferenceKey {
-    /// What is referred to.
     pub chunk: ChunkId,
-    /// By whom.
     pub referrer: Referrer,
 }
 
@@ -38,13 +34,12 @@ fn front(chunk: &ChunkId, tag: u8, referrer: &[u8]) -> Vec<u8> {
 }
 
 impl ReferenceKey {
-    /// The bytes of the reference of a row, by its encoded key.
+    /// Encodes a reference from the row with the encoded key `row_key`.
     #[must_use]
     pub fn of_row(chunk: &ChunkId, row_key: &[u8]) -> Vec<u8> {
         front(chunk, ROW_TAG, row_key)
     }
 
-    /// The bytes.
     #[must_use]
     pub fn encode(&self) -> Vec<u8> {
         match &self.referrer {
@@ -54,10 +49,10 @@ impl ReferenceKey {
         }
     }
 
-    /// Takes bytes apart.
+    /// Parses an encoded key.
     ///
     /// # Errors
-    /// [`DecodeError`] when they are not such a key.
+    /// [`DecodeError`] if the key is malformed.
     pub fn decode(bytes: &[u8]) -> Result<Self, DecodeError> {
         let mut reader = KeyReader::new("a chunk reference", bytes);
         let chunk = chunk_of(&mut reader)?;
@@ -77,17 +72,17 @@ impl ReferenceKey {
         Ok(Self { chunk, referrer })
     }
 
-    /// All references to a chunk.
+    /// Returns the range of all references to `chunk`.
     #[must_use]
     pub fn range(chunk: &ChunkId) -> KeyRange {
         KeyRange {
             from: chunk.to_bytes().to_vec(),
-            // Behind all kinds.
+            // Sorts after every tag.
             to: front(chunk, u8::MAX, &[]),
         }
     }
 
-    /// All of them.
+    /// Returns the range of the entire index.
     #[must_use]
     pub fn whole_range() -> KeyRange {
         KeyRange {

@@ -1,5 +1,5 @@
-//! Row keys: (partition, namespace, type, key, sub-key). A partition is one contiguous range, a record another inside
-//! it, and sub-keys are in byte order at the end.
+//! Row keys: (partition, namespace, type, key, sub-key). Each partition and each record is a
+//! contiguous range. A record's rows sort bytewise by sub-key.
 
 use crate::model::ids::{Key, PartitionId, SubKey};
 use crate::model::record::{RecordId, RowId};
@@ -9,23 +9,21 @@ use crate::wire::keys::{KeyReader, end_of_prefix, push_namespace};
 /// The key of a row.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RowKey {
-    /// Its partition.
     pub partition: PartitionId,
-    /// What it is the row of.
     pub row: RowId,
 }
 
-/// Bytes `from <= key < to`.
+/// A half-open key range: `from <= key < to`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct KeyRange {
-    /// The first key in it.
+    /// Inclusive lower bound.
     pub from: Vec<u8>,
-    /// The first key after it.
+    /// Exclusive upper bound.
     pub to: Vec<u8>,
 }
 
 impl KeyRange {
-    /// All keys that start with `prefix`.
+    /// Returns the range of keys that start with `prefix`.
     #[must_use]
     pub fn of_prefix(prefix: Vec<u8>) -> Self {
         let to = end_of_prefix(&prefix);
@@ -49,7 +47,6 @@ fn record_prefix(partition: PartitionId, record: &RecordId) -> Vec<u8> {
 }
 
 impl RowKey {
-    /// The bytes.
     #[must_use]
     pub fn encode(partition: PartitionId, row: &RowId) -> Vec<u8> {
         let mut bytes = record_prefix(partition, &row.record);
@@ -59,10 +56,10 @@ impl RowKey {
         bytes
     }
 
-    /// Takes bytes apart.
+    /// Parses an encoded key.
     ///
     /// # Errors
-    /// [`DecodeError`] when they are not a row key.
+    /// [`DecodeError`] if the key is malformed.
     pub fn decode(bytes: &[u8]) -> Result<Self, DecodeError> {
         let mut reader = KeyReader::new("a row key", bytes);
         let partition = PartitionId(reader.u16()?);
@@ -87,18 +84,18 @@ impl RowKey {
         })
     }
 
-    /// All rows of a partition.
+    /// Returns the range of a partition's rows.
     #[must_use]
     pub fn partition_range(partition: PartitionId) -> KeyRange {
         KeyRange::of_prefix(partition.0.to_be_bytes().to_vec())
     }
 
-    /// The members or fields of a record, from right after `after` on if it is given.
+    /// Returns the range of a record's members or fields, starting just past `after` if it is set.
     #[must_use]
     pub fn parts_range(partition: PartitionId, record: &RecordId, after: Option<&str>) -> KeyRange {
         let mut range = KeyRange::of_prefix(record_prefix(partition, record));
         match after {
-            // The shortest key that is greater: the same and a zero byte.
+            // Appending a zero byte gives the smallest greater key.
             Some(after) => {
                 range.from.extend_from_slice(after.as_bytes());
                 range.from.push(0);
@@ -108,10 +105,10 @@ impl RowKey {
         range
     }
 
-    /// The member or field at the end of a key from [`RowKey::parts_range`].
+    /// Extracts the member or field name from a key in [`RowKey::parts_range`].
     ///
     /// # Errors
-    /// [`DecodeError`] when it is not one.
+    /// [`DecodeError`] if the name is not UTF-8.
     pub fn part_of(partition: PartitionId, record: &RecordId, bytes: &[u8]) -> Result<String, DecodeError> {
         let prefix_len = record_prefix(partition, record).len();
         let tail = bytes.get(prefix_len..).unwrap_or_default();

@@ -1,27 +1,29 @@
-//! Keys of what comes in pieces, until all of it is there: (partition, kind, …). Of a snapshot, which takes the place of what a
-//! partition has: how far it is, and its chunks by number. Of rows of another region, which are joined with those of the partition:
-//! their chunks by number, and that they are being joined.
+//! Keys for staging chunked transfers until they are complete: (partition, kind, …).
+//!
+//! A snapshot, which replaces a partition's contents, has a progress marker and numbered chunks.
+//! Rows from another region, which are joined into the partition, have numbered chunks and a
+//! join-in-progress marker.
 
 use crate::model::ids::PartitionId;
 use crate::wire::codec::DecodeError;
 use crate::wire::keys::KeyReader;
 use crate::wire::keys::row::KeyRange;
 
-/// How far a snapshot is.
+/// Snapshot progress marker.
 const PROGRESS_TAG: u8 = 0x01;
 /// Chunks of a snapshot.
 const SNAPSHOT_TAG: u8 = 0x02;
 /// Chunks of another region's rows.
 const ROWS_TAG: u8 = 0x03;
-/// That these are being joined.
+/// Join-in-progress marker.
 const JOINING_TAG: u8 = 0x04;
 
-/// Of what a chunk is a piece.
+/// The kind of transfer that a staged chunk belongs to.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Staged {
-    /// A snapshot that another node of the region has sent.
+    /// A snapshot from another node in the region.
     Snapshot,
-    /// Rows of another region.
+    /// Rows from another region.
     Rows,
 }
 
@@ -34,19 +36,19 @@ impl Staged {
     }
 }
 
-/// The key of how far a partition is with a snapshot.
+/// Returns the key of a partition's snapshot progress marker.
 #[must_use]
 pub fn progress(partition: PartitionId) -> [u8; 3] {
     front(partition, PROGRESS_TAG)
 }
 
-/// The key of how the staged rows of a partition are being joined, as long as they are.
+/// Returns the key of the marker that exists while staged rows are being joined.
 #[must_use]
 pub fn joining(partition: PartitionId) -> [u8; 3] {
     front(partition, JOINING_TAG)
 }
 
-/// Everything that is staged of a partition's snapshot, or of its rows.
+/// Returns the range of a transfer's chunks and its marker.
 #[must_use]
 pub fn staged_range(partition: PartitionId, staged: Staged) -> KeyRange {
     let (first, end) = match staged {
@@ -59,19 +61,16 @@ pub fn staged_range(partition: PartitionId, staged: Staged) -> KeyRange {
     }
 }
 
-/// The key of a chunk.
+/// The key of a staged chunk.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ChunkKey {
-    /// Of which partition.
     pub partition: PartitionId,
-    /// Of what.
     pub staged: Staged,
-    /// Its place.
+    /// Position of the chunk in the transfer.
     pub number: u32,
 }
 
 impl ChunkKey {
-    /// The bytes.
     #[must_use]
     pub fn encode(self) -> Vec<u8> {
         let mut bytes = Vec::with_capacity(7);
@@ -80,10 +79,10 @@ impl ChunkKey {
         bytes
     }
 
-    /// Takes bytes apart.
+    /// Parses an encoded key.
     ///
     /// # Errors
-    /// [`DecodeError`] when they are not such a key.
+    /// [`DecodeError`] if the key is malformed.
     pub fn decode(bytes: &[u8]) -> Result<Self, DecodeError> {
         let mut reader = KeyReader::new("a staged chunk key", bytes);
         let partition = PartitionId(reader.u16()?);
@@ -101,7 +100,7 @@ impl ChunkKey {
         })
     }
 
-    /// All chunks of a partition.
+    /// Returns the range of a transfer's chunks.
     #[must_use]
     pub fn range(partition: PartitionId, staged: Staged) -> KeyRange {
         KeyRange::of_prefix(front(partition, staged.tag()).to_vec())

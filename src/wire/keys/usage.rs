@@ -1,16 +1,14 @@
-//! Keys of how much namespaces take, in `meta`: (tag, partition, namespace).
+//! Namespace usage keys in the `meta` family: (tag, partition, namespace).
 
 use crate::model::ids::{Namespace, PartitionId};
 use crate::wire::codec::DecodeError;
 use crate::wire::keys::row::KeyRange;
 use crate::wire::keys::{KeyReader, meta, push_namespace};
 
-/// The key of how much a namespace takes in a partition.
+/// The key of a namespace's usage in one partition.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct UsageKey {
-    /// The partition.
     pub partition: PartitionId,
-    /// The namespace.
     pub namespace: Namespace,
 }
 
@@ -22,7 +20,6 @@ fn front(partition: PartitionId) -> Vec<u8> {
 }
 
 impl UsageKey {
-    /// The bytes.
     #[must_use]
     pub fn encode(partition: PartitionId, namespace: &Namespace) -> Vec<u8> {
         let mut bytes = front(partition);
@@ -30,10 +27,10 @@ impl UsageKey {
         bytes
     }
 
-    /// Takes bytes apart.
+    /// Parses an encoded key.
     ///
     /// # Errors
-    /// [`DecodeError`] when they are not such a key.
+    /// [`DecodeError`] if the key is malformed.
     pub fn decode(bytes: &[u8]) -> Result<Self, DecodeError> {
         let mut reader = KeyReader::new("a namespace usage key", bytes);
         if reader.u8()? != meta::USAGE_TAG {
@@ -45,7 +42,7 @@ impl UsageKey {
         Ok(Self { partition, namespace })
     }
 
-    /// All namespaces of a partition.
+    /// Returns the range of a partition's usage keys.
     #[must_use]
     pub fn partition_range(partition: PartitionId) -> KeyRange {
         KeyRange::of_prefix(front(partition))

@@ -1,4 +1,4 @@
-//! HTTP calls to one node. Every test uses one namespace, `shop`, unless it names another.
+//! HTTP client for a node. Tests use the `shop` namespace unless they specify another.
 
 use reqwest::Method;
 use reqwest::header::HeaderMap;
@@ -7,31 +7,29 @@ use serde_json::{Value, json};
 use super::cluster::REGIONS;
 use super::node::Node;
 
-/// How long a node works on a request whose test names no time, in milliseconds: half of the timeout of the tests, and so
-/// less than that of the client. With the node's own default a machine that stalls would make 504 of any request.
+/// Default server-side request timeout in milliseconds. It is half the test deadline, so it expires
+/// before the client timeout. With the node's shorter default, a stalled machine could fail any
+/// request with 504.
 pub(super) const TIMEOUT_MS: &str = "30000";
 const TIMEOUT_HEADER: &str = "atoll-timeout-ms";
 
-/// An HTTP answer, read to its end.
+/// A fully buffered HTTP response.
 #[derive(Debug)]
 pub(crate) struct Answer {
-    /// The status code.
     pub(crate) status: u16,
-    /// The headers.
     pub(crate) headers: HeaderMap,
-    /// The body.
     pub(crate) body: Vec<u8>,
 }
 
 impl Answer {
-    /// The answer, if it has this status.
+    /// Asserts the status code and returns the response.
     #[track_caller]
     pub(crate) fn expect(self, status: u16) -> Self {
         assert_eq!(self.status, status, "{}", self.text());
         self
     }
 
-    /// Asserts that it is a problem with this status and code.
+    /// Asserts that the response is a problem document with the given status and code.
     #[track_caller]
     pub(crate) fn problem(self, status: u16, code: &str) -> Self {
         let answer = self.expect(status);
@@ -40,30 +38,30 @@ impl Answer {
         answer
     }
 
-    /// A header, or nothing.
+    /// Returns a header value, or an empty string if the header is absent.
     pub(crate) fn header(&self, name: &str) -> &str {
         self.headers.get(name).map_or("", |value| value.to_str().unwrap())
     }
 
-    /// The body as JSON.
+    /// Parses the body as JSON.
     #[track_caller]
     pub(crate) fn json(&self) -> Value {
         serde_json::from_slice(&self.body).unwrap_or_else(|error| panic!("{error}: {}", self.text()))
     }
 
-    /// The body as text.
+    /// Returns the body as text, replacing invalid UTF-8.
     pub(crate) fn text(&self) -> String {
         String::from_utf8_lossy(&self.body).into_owned()
     }
 }
 
-/// A name as it stands in a path.
+/// Percent-encodes a path segment.
 pub(crate) fn encoded(name: &str) -> String {
     percent_encoding::utf8_percent_encode(name, percent_encoding::NON_ALPHANUMERIC).to_string()
 }
 
 impl Node {
-    /// Any call, to any node of what it stands for; the error is that of the connection.
+    /// Sends a request to the next node behind this handle. Fails only on transport errors.
     pub(crate) async fn try_call(
         &self,
         method: &str,
@@ -106,7 +104,7 @@ impl Node {
         })
     }
 
-    /// Any call that must be answered.
+    /// Sends a request and panics on transport errors.
     #[track_caller]
     pub(crate) fn call(
         &self,
@@ -145,7 +143,7 @@ impl Node {
         }
     }
 
-    /// Adds to a counter and gives its value here.
+    /// Adds to a counter and returns its new value in this region.
     pub(crate) async fn add(&self, key: &str, add: i64) -> i64 {
         let path = format!("/v1/data/shop/counters/{}", encoded(key));
         let answer = self.call("POST", &path, json!({ "add": add }).to_string()).await;
@@ -159,14 +157,14 @@ impl Node {
         answer.json()["value"].as_i64().unwrap()
     }
 
-    /// Adds members to a set and removes others.
+    /// Adds and removes set members.
     pub(crate) async fn change_set(&self, key: &str, add: &[&str], remove: &[&str]) -> Value {
         let path = format!("/v1/data/shop/sets/{}", encoded(key));
         let body = json!({ "add": add, "remove": remove }).to_string();
         self.call("POST", &path, body).await.expect(200).json()
     }
 
-    /// All members of a set, page by page.
+    /// Returns all members of a set, following pagination.
     pub(crate) async fn members(&self, key: &str) -> Vec<String> {
         let (mut members, mut after) = (Vec::new(), None);
         loop {
@@ -182,14 +180,14 @@ impl Node {
         }
     }
 
-    /// Sets fields of a map and removes others.
+    /// Sets and removes map fields.
     pub(crate) async fn change_map(&self, key: &str, set: Value, remove: &[&str]) -> Value {
         let path = format!("/v1/data/shop/maps/{}", encoded(key));
         let body = json!({ "set": set, "remove": remove }).to_string();
         self.call("POST", &path, body).await.expect(200).json()
     }
 
-    /// All fields of a map, page by page.
+    /// Returns all fields of a map, following pagination.
     pub(crate) async fn fields(&self, key: &str) -> Value {
         let (mut fields, mut after) = (serde_json::Map::new(), None);
         loop {
@@ -204,7 +202,7 @@ impl Node {
         }
     }
 
-    /// All keys of registers in a namespace.
+    /// Returns all register keys in a namespace.
     pub(crate) async fn keys(&self, namespace: &str) -> Vec<String> {
         let (mut keys, mut after) = (Vec::new(), None);
         loop {
@@ -220,7 +218,7 @@ impl Node {
         }
     }
 
-    /// The whole ledger of losers.
+    /// Returns the entire conflict log.
     pub(crate) async fn conflicts(&self) -> Vec<Value> {
         let (mut conflicts, mut after) = (Vec::new(), None);
         loop {
@@ -241,7 +239,7 @@ impl Node {
             .json()
     }
 
-    /// What the node says of itself.
+    /// Returns the node's status document.
     pub(crate) async fn status(&self) -> Value {
         self.turn().status_one().await
     }
@@ -256,7 +254,7 @@ impl Node {
         answer.expect(200).json()
     }
 
-    /// How the node sees another region.
+    /// Returns the node's status entry for a peer region.
     pub(crate) async fn peer(&self, region: &str) -> Value {
         self.turn().peer_one(region).await
     }
@@ -271,7 +269,7 @@ impl Node {
             .clone()
     }
 
-    /// The digest with its vectors.
+    /// Returns the digest and version vectors.
     pub(crate) async fn digest(&self) -> Value {
         self.turn().digest_one().await
     }
@@ -280,7 +278,8 @@ impl Node {
         self.ask_one("/v1/cluster/digest").await
     }
 
-    /// The digest; or why there is none now: a node that has just started hears nobody yet who holds what it does not.
+    /// Returns the digest, or the error text on 503. A node that has just started may not yet reach
+    /// the replicas of partitions that it does not hold.
     pub(super) async fn digest_if_any(&self) -> Result<Value, String> {
         let path = "/v1/cluster/digest";
         let answer = self.try_call_one("GET", path, &[], Vec::new()).await;
@@ -297,7 +296,7 @@ impl Node {
         self.call("POST", &path, "").await.expect(204);
     }
 
-    /// Resumes it.
+    /// Resumes the link to another region.
     pub(crate) async fn resume(&self, peer: &str) {
         let path = format!("/v1/cluster/links/{peer}/resume");
         self.call("POST", &path, "").await.expect(204);
@@ -310,7 +309,7 @@ impl Node {
         }
     }
 
-    /// Resumes them.
+    /// Resumes the links to both other regions.
     pub(crate) async fn resume_all(&self) {
         for peer in REGIONS.into_iter().filter(|peer| *peer != self.id) {
             self.resume(peer).await;

@@ -1,7 +1,8 @@
-//! Regions in a folder of their own, each node a process: three regions of one node, unless [`Cluster::builder`] is told otherwise.
+//! Test clusters in a temporary directory, with one process per node. The default is three
+//! single-node regions; use [`Cluster::builder`] to change it.
 //!
-//! With `ATOLL_TEST_NODES=3` regions have three nodes where the test does not say how many, and one handle for all three: what
-//! holds for a region holds whichever node is asked.
+//! With `ATOLL_TEST_NODES=3`, tests that do not set a node count get three nodes per region behind
+//! a single handle. This checks that a region behaves the same whichever node receives a request.
 
 use std::fmt::Write as _;
 use std::path::Path;
@@ -17,52 +18,53 @@ use super::node::Node;
 use super::ports::free_port;
 use super::{check, wait_until};
 
-/// The regions of a cluster, and the first of them where it has fewer.
+/// Region names. Smaller clusters use a prefix of this list.
 pub(super) const REGIONS: [&str; 3] = ["us-east", "eu-west", "ap-south"];
 
-/// Processes that run at a time: they all want the processor. Four clusters of the usual size.
+/// Maximum number of concurrent node processes, to limit CPU contention. Fits four default
+/// clusters.
 const PROCESSES_MAX: usize = 12;
 
-/// A place for each process.
+/// One permit per node process.
 static PLACES: Semaphore = Semaphore::const_new(PROCESSES_MAX);
 
-/// Numbers the clusters of this process.
+/// Counter for unique cluster names within this process.
 static NEXT_CLUSTER: AtomicU32 = AtomicU32::new(0);
 
-/// Attempts to find free ports, if another suite is quicker.
+/// Maximum number of startup attempts when another suite takes a port first.
 const ATTEMPTS_MAX: u32 = 10;
 
-/// A cluster. Its processes end when it is dropped.
+/// A test cluster. Dropping it kills its processes.
 pub(crate) struct Cluster {
-    /// Its name.
     pub(crate) name: String,
-    /// The first node of each region, which is the region where it has no other.
+    /// The first node of each region.
     regions: Vec<Arc<Node>>,
-    /// All nodes, region by region.
+    /// All nodes, grouped by region.
     nodes: Vec<Arc<Node>>,
     folder: TempDir,
     _places: SemaphorePermit<'static>,
 }
 
-/// What a cluster is to be like.
+/// Configures a test cluster.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct ClusterBuilder<'a> {
     regions: usize,
-    /// Unless the test says how many, the nodes of a region are one to it.
+    /// Nodes per region. If `None`, a single handle represents all nodes of a region.
     nodes: Option<usize>,
-    /// Unless the test says how many, each node holds every partition.
+    /// If `None`, every node holds every partition.
     copies: Option<usize>,
     tables: &'a str,
 }
 
 impl<'a> ClusterBuilder<'a> {
-    /// So many regions instead of three: us-east, eu-west, ap-south.
+    /// Sets the number of regions (default 3), taken in order from us-east, eu-west and ap-south.
     pub(crate) fn regions(self, regions: usize) -> Self {
         assert!((1..=REGIONS.len()).contains(&regions), "{regions} regions");
         Self { regions, ..self }
     }
 
-    /// So many nodes in each region instead of one; each holds every partition, unless [`Self::copies`] says otherwise.
+    /// Sets the number of nodes per region (default 1). Every node holds every partition unless
+    /// [`Self::copies`] is set.
     pub(crate) fn nodes(self, nodes: usize) -> Self {
         assert!(nodes > 0, "a region needs at least one node");
         Self {
@@ -71,20 +73,20 @@ impl<'a> ClusterBuilder<'a> {
         }
     }
 
-    /// So many copies of each partition.
+    /// Sets the number of replicas of each partition.
     pub(crate) fn copies(self, copies: usize) -> Self {
         let copies = Some(copies);
         Self { copies, ..self }
     }
 
-    /// With tables at the end of the configuration.
+    /// Sets TOML tables to append to the configuration.
     pub(crate) fn tables(self, tables: &'a str) -> Self {
         Self { tables, ..self }
     }
 
-    /// Configurations and certificates, but no process yet.
+    /// Writes configuration files and certificates without starting any process.
     pub(crate) async fn prepare(self) -> Cluster {
-        // A cluster that is larger than all places takes all of them.
+        // A cluster that exceeds the process limit takes all permits.
         let per_region = self.nodes.unwrap_or_else(usual_nodes);
         let processes = (self.regions * per_region).min(PROCESSES_MAX);
         let places = PLACES.acquire_many(u32::try_from(processes).unwrap());
@@ -128,7 +130,7 @@ impl<'a> ClusterBuilder<'a> {
         }
     }
 
-    /// All nodes serve, with links between the regions.
+    /// Starts all nodes and waits until the regions are linked.
     pub(crate) async fn start(self) -> Cluster {
         for _ in 0..ATTEMPTS_MAX {
             let cluster = self.prepare().await;
@@ -141,12 +143,12 @@ impl<'a> ClusterBuilder<'a> {
     }
 
     fn config_text(self, name: &str, nodes: &[Arc<Node>]) -> String {
-        // Fewer partitions than by default: sixteen of them show all that 64 would.
+        // Sixteen partitions exercise the same behavior as the default of 64.
         let mut text = format!("cluster = \"{name}\"\npartitions = 16\n");
         for region in nodes.chunk_by(|one, next| one.id == next.id) {
             let _ = write!(text, "\n[[region]]\nid = \"{}\"\n", region[0].id);
             let nodes: Vec<_> = region.iter().flat_map(|node| node.all()).collect();
-            // Up to three nodes hold every partition by default.
+            // In regions of up to three nodes, every node holds every partition by default.
             if let Some(copies) = self.copies.or(Some(nodes.len()).filter(|nodes| *nodes > 3)) {
                 let _ = writeln!(text, "replication_factor = {copies}");
             }
@@ -160,7 +162,7 @@ impl<'a> ClusterBuilder<'a> {
         }
         text.push('\n');
         text.push_str(self.tables);
-        // Nobody balances these nodes.
+        // No load balancer is in front of these nodes, so draining is unnecessary.
         if !self.tables.contains("[http]") {
             text.push_str("\n[http]\ndrain_ms = 0\n");
         }
@@ -169,7 +171,8 @@ impl<'a> ClusterBuilder<'a> {
 }
 
 impl Cluster {
-    /// Three regions of one node, unless it is told otherwise: `Cluster::builder().regions(1).nodes(3).start().await`.
+    /// Returns a builder that defaults to three single-node regions. Example:
+    /// `Cluster::builder().regions(1).nodes(3).start().await`.
     pub(crate) fn builder<'a>() -> ClusterBuilder<'a> {
         ClusterBuilder {
             regions: REGIONS.len(),
@@ -179,20 +182,20 @@ impl Cluster {
         }
     }
 
-    /// Three regions that serve, with links between them.
+    /// Starts three regions and waits until they are linked.
     pub(crate) async fn start() -> Self {
         Self::builder().start().await
     }
 
-    /// As [`Self::start`], with tables at the end of the configuration.
+    /// Like [`Self::start`], but appends `tables` to the configuration.
     pub(crate) async fn start_with(tables: &str) -> Self {
         Self::builder().tables(tables).start().await
     }
 
-    /// Only us-east serves: enough for what a region alone decides.
+    /// Starts only us-east, for tests of behavior that is local to a region.
     pub(crate) async fn of_one_region() -> Self {
         let cluster = Self::builder().prepare().await;
-        // The others cannot be asked whether they have data.
+        // The other regions are down, so us-east cannot check whether they have data.
         let us = cluster.us();
         us.start_with(&["--begin-empty"]).await;
         wait_until("us-east has started with no data", async || {
@@ -203,17 +206,19 @@ impl Cluster {
         cluster
     }
 
-    /// Configurations and certificates of regions of one node, but no process yet.
+    /// Writes configuration files and certificates for single-node regions without starting them.
     pub(crate) async fn prepare(tables: &str) -> Self {
         Self::builder().nodes(1).tables(tables).prepare().await
     }
 
-    /// As [`Self::start`], always with one node in each region: for what is about the disk, the process or the identity of a node.
+    /// Like [`Self::start`], but always with one node per region. For tests of a node's disk,
+    /// process or identity.
     pub(crate) async fn of_single_nodes() -> Self {
         Self::builder().nodes(1).start().await
     }
 
-    /// False if a port was taken by somebody else. All at once: a node may not serve before others of its region run.
+    /// Starts all nodes concurrently, because a node may not serve until the rest of its region is
+    /// running. Returns `false` if a port was in use.
     async fn try_start_all(&self) -> bool {
         let starting = self.nodes.iter().map(|node| async move {
             match node.try_start(&[]).await {
@@ -230,17 +235,17 @@ impl Cluster {
         futures_util::future::try_join_all(starting).await.is_ok()
     }
 
-    /// The first node of each region: all nodes, where there are no others.
+    /// Returns the first node of each region.
     pub(crate) fn regions(&self) -> &[Arc<Node>] {
         &self.regions
     }
 
-    /// All nodes, region by region: `cluster.nodes()[0]` is the first node of us-east.
+    /// Returns all nodes, grouped by region. `cluster.nodes()[0]` is the first node of us-east.
     pub(crate) fn nodes(&self) -> &[Arc<Node>] {
         &self.nodes
     }
 
-    /// The nodes of a region: `cluster.nodes_of("us-east")[2].kill()`.
+    /// Returns the nodes of a region.
     pub(crate) fn nodes_of(&self, region: &str) -> &[Arc<Node>] {
         let mut regions = self.nodes.chunk_by(|one, next| one.id == next.id);
         let found = regions.find(|nodes| nodes[0].id == region);
@@ -262,18 +267,20 @@ impl Cluster {
         &self.regions[2]
     }
 
-    /// A folder that lives as long as the cluster. `certs` in it has the authority.
+    /// Returns the cluster's temporary directory. Its `certs` subdirectory contains the CA.
     pub(crate) fn folder(&self) -> &Path {
         self.folder.path()
     }
 
-    /// Waits until all links are up, at every node, and each has heard from the others what data there are.
+    /// Waits until all links are up on every node and every node has completed its initial exchange
+    /// with its peers.
     pub(crate) async fn linked(&self) {
         for node in &self.nodes {
             for peer in self.regions.iter().filter(|peer| peer.id != node.id) {
                 node.waits_for_link(peer.id, "up").await;
             }
-            // It waits for that, too; on a busy machine nine nodes may need longer than a request has.
+            // The request itself waits for the exchange, but nine nodes on a busy machine can
+            // exceed the request timeout.
             wait_until("the node can list namespaces", async || {
                 let answer = node.call("GET", "/v1/data", "").await;
                 check(answer.status == 200, answer.text())
@@ -282,13 +289,14 @@ impl Cluster {
         }
     }
 
-    /// Waits until all nodes have the same commits, and asserts that they then hold the same data. Gives the digest.
+    /// Waits until all nodes have the same commits, asserts that their data is equal, and returns
+    /// the digest.
     pub(crate) async fn converged(&self) -> Value {
         let all: Vec<_> = (0..self.nodes.len()).collect();
         self.converged_among(&all).await
     }
 
-    /// As [`Self::converged`], of some nodes by their place in [`Self::nodes`].
+    /// Like [`Self::converged`], but only for the given indexes into [`Self::nodes`].
     pub(crate) async fn converged_among(&self, indexes: &[usize]) -> Value {
         let digests = wait_until("all nodes have the same commits", async || {
             let mut digests = Vec::new();
@@ -313,7 +321,7 @@ impl Cluster {
         digests[0].clone()
     }
 
-    /// Stops all nodes and verifies their folders.
+    /// Stops all nodes and verifies their data directories.
     pub(crate) async fn stop_and_verify(&self) {
         for node in &self.nodes {
             node.stop().await;
@@ -336,7 +344,7 @@ impl Drop for Cluster {
     }
 }
 
-/// How many nodes a region has where its test does not say.
+/// Returns the number of nodes per region for tests that do not set it.
 fn usual_nodes() -> usize {
     let Ok(text) = std::env::var("ATOLL_TEST_NODES") else {
         return 1;
@@ -345,7 +353,7 @@ fn usual_nodes() -> usize {
     nodes.unwrap_or_else(|| panic!("ATOLL_TEST_NODES is {text:?}: use a number from 1 to 7"))
 }
 
-/// The partitions in which the vectors or digests differ.
+/// Describes the partitions whose version vectors or digests differ.
 fn difference(digests: &[Value]) -> String {
     let count = digests[0]["vector"].as_array().unwrap().len();
     let mut text = String::new();

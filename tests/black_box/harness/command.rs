@@ -1,23 +1,21 @@
-//! The binary under test as a command that ends.
+//! Runs the binary under test as a short-lived command.
 
 use std::io::Write as _;
 use std::process::{Command, Stdio};
 
 use super::client::TIMEOUT_MS;
 
-/// What a command did.
+/// Exit code and output of a finished command.
 #[derive(Debug)]
 pub(crate) struct Ran {
-    /// Its exit code; none when a signal ended it.
+    /// Exit code, or `None` if the process was killed by a signal.
     pub(crate) code: Option<i32>,
-    /// Its standard output.
     pub(crate) out: String,
-    /// Its standard error.
     pub(crate) err: String,
 }
 
 impl Ran {
-    /// The output, if the command ended with this exit code.
+    /// Asserts the exit code and returns the output.
     #[track_caller]
     pub(crate) fn expect(self, code: i32) -> Self {
         assert_eq!(
@@ -30,7 +28,7 @@ impl Ran {
         self
     }
 
-    /// Asserts that standard error has all these words.
+    /// Asserts that standard error contains all of `words`.
     #[track_caller]
     pub(crate) fn says(self, words: &[&str]) -> Self {
         for word in words {
@@ -40,8 +38,8 @@ impl Ran {
     }
 }
 
-/// The binary, away from whatever the caller's environment says. Commands give nodes as much time as the tests themselves do, and
-/// nodes that export spans do so at once.
+/// Returns a command for the binary, isolated from the caller's environment. It uses the same
+/// request timeout as the test client, and nodes export spans with minimal delay.
 pub(crate) fn atoll_command() -> Command {
     let mut command = Command::new(env!("CARGO_BIN_EXE_atoll"));
     for variable in [
@@ -60,12 +58,12 @@ pub(crate) fn atoll_command() -> Command {
     command
 }
 
-/// Runs it to its end.
+/// Runs the binary to completion.
 pub(crate) fn atoll(arguments: &[&str]) -> Ran {
     ran(&atoll_command().args(arguments).output().unwrap())
 }
 
-/// Runs it to its end with this on its standard input.
+/// Runs the binary to completion with `input` on standard input.
 pub(crate) fn atoll_with_input(arguments: &[&str], input: &[u8]) -> Ran {
     let mut child = atoll_command()
         .args(arguments)
@@ -76,9 +74,9 @@ pub(crate) fn atoll_with_input(arguments: &[&str], input: &[u8]) -> Ran {
         .unwrap();
     let mut pipe = child.stdin.take().unwrap();
     let input = input.to_vec();
-    // A thread, since both sides wait for each other once the pipes are full.
+    // Writes from a separate thread to avoid a deadlock when both pipes are full.
     let writer = std::thread::spawn(move || {
-        // A command that stops reading early says why itself.
+        // A command that stops reading early reports its own error.
         let _ = pipe.write_all(&input);
     });
     let output = child.wait_with_output().unwrap();
@@ -86,14 +84,14 @@ pub(crate) fn atoll_with_input(arguments: &[&str], input: &[u8]) -> Ran {
     ran(&output)
 }
 
-/// Runs it to its end while nobody reads its standard output, as behind `| head` that has seen enough.
+/// Runs the binary to completion with a broken standard output pipe, as after `| head` exits.
 pub(crate) fn atoll_unread(arguments: &[&str]) -> Ran {
     let (reader, writer) = std::io::pipe().unwrap();
     drop(reader);
     ran(&atoll_command().args(arguments).stdout(writer).output().unwrap())
 }
 
-/// What a command that has ended did.
+/// Decodes the output of a finished process.
 pub(crate) fn ran(output: &std::process::Output) -> Ran {
     Ran {
         code: output.status.code(),

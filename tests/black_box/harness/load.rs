@@ -1,4 +1,4 @@
-//! Write load from several clients at a time, which remembers exactly what was acknowledged to whom.
+//! A concurrent write load that records exactly which writes were acknowledged.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -10,7 +10,7 @@ use tokio::task::JoinSet;
 use super::node::Node;
 use super::wait_for_count;
 
-/// Registers that each client overwrites in turn.
+/// Number of registers that each client overwrites in rotation.
 const REGISTERS: u64 = 20;
 
 /// Clients that write to one region.
@@ -20,25 +20,26 @@ pub(crate) struct Load {
     counts: Arc<Counts>,
 }
 
-/// How many writes were answered so far.
+/// Number of completed writes, by outcome.
 #[derive(Default)]
 struct Counts {
     acknowledged: AtomicU64,
     refused: AtomicU64,
 }
 
-/// What clients were told, and what they do not know.
+/// Write outcomes observed by clients, including unknown outcomes.
 #[derive(Debug, Default)]
 pub(crate) struct Acknowledged {
-    /// The last number that was acknowledged, by register, and the one whose outcome is unknown.
+    /// For each register, the last acknowledged value and the value whose outcome is unknown.
     registers: BTreeMap<String, (Option<u64>, Option<u64>)>,
-    /// By counter: the sum of acknowledged adds, and of those whose outcome is unknown.
+    /// For each counter, the sum of acknowledged increments and the sum of increments with unknown
+    /// outcome.
     counters: BTreeMap<String, (i64, i64)>,
     /// Acknowledged members, by set.
     members: BTreeMap<String, BTreeSet<String>>,
-    /// The last number that was acknowledged, by map and field.
+    /// The last acknowledged value, by map and field.
     fields: BTreeMap<(String, String), u64>,
-    /// Writes refused with 503: they must not have been made.
+    /// Set members whose writes were rejected with 503 and must not have been applied.
     pub(crate) refused: BTreeSet<String>,
 }
 
@@ -48,7 +49,7 @@ struct Client {
     seen: Acknowledged,
 }
 
-/// How one write ended.
+/// Outcome of a single write.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Outcome {
     Acknowledged,
@@ -57,7 +58,7 @@ enum Outcome {
 }
 
 impl Load {
-    /// Starts clients that write until they are stopped or lose the node.
+    /// Starts clients that write until they are stopped or a write has an unknown outcome.
     pub(crate) fn start(region: &Arc<Node>, label: &str, clients: usize) -> Self {
         let mut load = Self {
             clients: JoinSet::new(),
@@ -76,7 +77,7 @@ impl Load {
         load
     }
 
-    /// Waits until so many writes were acknowledged.
+    /// Waits until `count` writes have been acknowledged.
     pub(crate) async fn acknowledged(&self, count: u64) {
         wait_for_count("more writes are acknowledged", count, async || {
             self.counts.acknowledged.load(Ordering::Relaxed)
@@ -84,7 +85,7 @@ impl Load {
         .await;
     }
 
-    /// Waits until so many writes were refused.
+    /// Waits until `count` writes have been rejected.
     pub(crate) async fn refused(&self, count: u64) {
         wait_for_count("more writes are rejected", count, async || {
             self.counts.refused.load(Ordering::Relaxed)
@@ -92,7 +93,7 @@ impl Load {
         .await;
     }
 
-    /// Stops the clients, if they have not lost the node, and gives what they were told.
+    /// Stops any clients that are still running and returns the recorded outcomes.
     pub(crate) async fn finish(mut self) -> Acknowledged {
         self.is_stopped.store(true, Ordering::Relaxed);
         let mut all = Acknowledged::default();
@@ -122,7 +123,7 @@ impl Client {
                     Outcome::Refused => {
                         counts.refused.fetch_add(1, Ordering::Relaxed);
                     }
-                    // The node is gone: what comes after could only fail.
+                    // The node is down, so further writes would fail.
                     Outcome::Unknown => return self.seen,
                 }
             }
@@ -143,7 +144,7 @@ impl Client {
         outcome
     }
 
-    /// One counter of all clients, on which they meet.
+    /// Increments a counter that all clients contend on.
     async fn add(&mut self, number: u64) -> Outcome {
         let amount = i64::try_from(number % 7).unwrap() + 1;
         let path = "/v1/data/shop/counters/hits";
@@ -192,7 +193,7 @@ impl Client {
     async fn write(&self, method: &str, path: &str, body: String) -> Outcome {
         match self.region.try_call(method, path, &[], body.into_bytes()).await {
             Ok(answer) if answer.status < 300 => Outcome::Acknowledged,
-            // `unavailable` and `overloaded` say whether the write may have been made.
+            // `unavailable` and `overloaded` errors report whether the write may have been applied.
             Ok(answer) if answer.status == 503 && answer.json()["committed_locally"] != "unknown" => {
                 Outcome::Refused
             }
@@ -204,7 +205,7 @@ impl Client {
 }
 
 impl Acknowledged {
-    /// Adds what others were told.
+    /// Merges the outcomes recorded by other clients.
     pub(crate) fn merge(&mut self, other: Self) {
         self.registers.extend(other.registers);
         for (key, (acknowledged, unknown)) in other.counters {
@@ -219,12 +220,13 @@ impl Acknowledged {
         self.refused.extend(other.refused);
     }
 
-    /// How many members were acknowledged: as many as there were rounds of writes.
+    /// Returns the number of write rounds, counted as acknowledged set members.
     pub(crate) fn rounds(&self) -> usize {
         self.members.values().map(BTreeSet::len).sum()
     }
 
-    /// Asserts that a region has all that was acknowledged, and nothing that was not asked for.
+    /// Asserts that a region has every acknowledged write and no counter increments beyond those
+    /// sent.
     pub(crate) async fn is_all_in(&self, region: &Node) {
         self.survives_in(region).await;
         for (key, (acknowledged, unknown)) in &self.counters {
@@ -237,7 +239,7 @@ impl Acknowledged {
         }
     }
 
-    /// Asserts that a region has all that was acknowledged; others may have written, too.
+    /// Asserts that a region has every acknowledged write. Allows writes from other clients.
     pub(crate) async fn survives_in(&self, region: &Node) {
         for (key, (acknowledged, unknown)) in &self.registers {
             let found = region

@@ -1,6 +1,7 @@
-//! What the tests share: clusters of processes, HTTP calls, the command line, and waiting for conditions.
+//! Shared test harness: process clusters, an HTTP client, CLI helpers and condition polling.
 //!
-//! Processes are killed when their handle is dropped; when a test fails, the end of their logs is printed.
+//! Processes are killed when their handle is dropped. When a test fails, the tail of each log is
+//! printed.
 
 mod client;
 mod cluster;
@@ -19,19 +20,20 @@ pub(crate) use client::Answer;
 pub(crate) use cluster::Cluster;
 pub(crate) use command::{Ran, atoll, atoll_command, atoll_unread, atoll_with_input, ran};
 pub(crate) use load::{Acknowledged, Load};
-/// In most tests a region has one node, and then that is the region.
+/// In most tests, one node handle represents a whole region.
 pub(crate) use node::Node as Region;
 pub(crate) use ports::free_port;
 pub(crate) use wan::Wan;
 
-/// How long a condition may take to come true. Generous: the machine may be busy with other suites, and a link that was
-/// cut takes half of it by its own timeouts (5 s of silence, a dial of 5 s, a pause of 5 s) before anything is slow.
+/// Maximum time to wait for a condition. It is generous because other suites may be loading the
+/// machine, and because a partitioned link can use up to half of it in timeouts alone (5 s idle
+/// timeout, 5 s dial timeout, 5 s backoff).
 pub(crate) const DEADLINE: Duration = Duration::from_secs(60);
 
-/// How often a condition is looked at.
+/// Interval between checks of a condition.
 const POLL: Duration = Duration::from_millis(20);
 
-/// Tries until it succeeds, and fails the test with the last error after [`DEADLINE`].
+/// Retries `attempt` until it succeeds. Panics with the last error after [`DEADLINE`].
 pub(crate) async fn wait_until<T, E: Display>(
     what: &str,
     mut attempt: impl AsyncFnMut() -> Result<T, E>,
@@ -40,7 +42,7 @@ pub(crate) async fn wait_until<T, E: Display>(
     loop {
         match attempt().await {
             Ok(found) => return found,
-            // `>=`: the last attempt is made after the deadline, never before.
+            // Only gives up once the deadline has passed.
             Err(error) if Instant::now() >= deadline => {
                 panic!(
                     "timed out after {} s waiting until {what}: {error}",
@@ -52,8 +54,8 @@ pub(crate) async fn wait_until<T, E: Display>(
     }
 }
 
-/// Waits until a number that only grows has reached `count`, however long that takes, and fails the test when it has not
-/// grown for [`DEADLINE`]: how much is done in a given time is up to the machine.
+/// Waits until a monotonic counter reaches `count`. Throughput depends on the machine, so this
+/// panics only if the counter makes no progress for [`DEADLINE`].
 pub(crate) async fn wait_for_count(what: &str, count: u64, mut so_far: impl AsyncFnMut() -> u64) {
     let mut seen = 0;
     while seen < count {
@@ -65,7 +67,7 @@ pub(crate) async fn wait_for_count(what: &str, count: u64, mut so_far: impl Asyn
     }
 }
 
-/// Nothing if it holds, else the text: for [`wait_until`].
+/// Converts a condition and a failure message into a `Result` for [`wait_until`].
 pub(crate) fn check(holds: bool, otherwise: impl Display) -> Result<(), String> {
     if holds { Ok(()) } else { Err(otherwise.to_string()) }
 }

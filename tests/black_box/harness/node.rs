@@ -1,5 +1,6 @@
-//! One node of a cluster: its process, its files, and its life. Or a whole region of several, as tests see it that ask
-//! nothing of single nodes: any of them answers, and all of them live and die together.
+//! A handle to a node's process and files. For tests that do not address individual nodes, one
+//! handle can represent a whole region: requests rotate across its nodes, which start and stop
+//! together.
 
 use std::fs::{File, OpenOptions};
 use std::path::{Path, PathBuf};
@@ -13,42 +14,42 @@ use rustix::process::{Pid, Signal, kill_process};
 use super::command::atoll_command;
 use super::{DEADLINE, POLL, wait_until};
 
-/// Bytes of a log that are printed when a test fails.
+/// Number of trailing log bytes to print when a test fails.
 const LOG_SHOWN_BYTES: usize = 6_000;
 
-/// A node and, while it runs, its process.
+/// A node and its process, if running.
 pub(crate) struct Node {
-    /// The name of its region.
+    /// Name of the node's region.
     pub(crate) id: &'static str,
-    /// Which of its region's nodes it is, from 1.
+    /// One-based index of the node within its region.
     number: usize,
-    /// The port of HTTP (TCP) and of QUIC (UDP).
+    /// Port for both HTTP (TCP) and QUIC (UDP).
     pub(crate) port: u16,
     pub(super) client: reqwest::Client,
     cluster: String,
     folder: PathBuf,
     data: Mutex<PathBuf>,
     process: Mutex<Option<Child>>,
-    /// The others of the region for which it stands.
+    /// The region's other nodes, if this handle represents the whole region.
     pub(super) fellows: Vec<Arc<Node>>,
-    /// Calls that it was asked for: they go to all nodes in turn.
+    /// Request counter for round-robin node selection.
     calls: AtomicUsize,
-    /// What calls show, where the cluster asks for keys.
+    /// Access key to send with requests, if the cluster requires authentication.
     pub(super) key: Mutex<Option<String>>,
 }
 
-/// Why a process did not come up.
+/// Describes a process that exited during startup.
 #[derive(Debug)]
 pub(crate) struct NotStarted {
-    /// What it wrote since it was started.
+    /// Log output from this startup attempt.
     pub(crate) log: String,
-    /// How it ended.
     pub(crate) status: ExitStatus,
 }
 
 impl Node {
     pub(super) fn new(cluster: &str, folder: &Path, id: &'static str, number: usize, port: u16) -> Self {
-        // No kept connections: those to a killed process would fail the first call to the next.
+        // Disables pooling, because a connection to a killed process would fail the first request
+        // after a restart.
         let client = reqwest::Client::builder()
             .pool_max_idle_per_host(0)
             .timeout(DEADLINE)
@@ -70,49 +71,50 @@ impl Node {
         }
     }
 
-    /// From now on its calls show a key.
+    /// Sets the access key for subsequent requests.
     pub(crate) fn show_key(&self, key: &str) {
         *self.key.lock().unwrap() = Some(key.to_owned());
     }
 
-    /// Lets it stand for its region, of which these are the others.
+    /// Makes this handle represent its whole region.
     pub(super) fn standing_for(mut self, fellows: Vec<Arc<Self>>) -> Self {
         self.fellows = fellows;
         self
     }
 
-    /// It and those for which it stands.
+    /// Iterates over all nodes behind this handle.
     pub(super) fn all(&self) -> impl Iterator<Item = &Self> {
         std::iter::once(self).chain(self.fellows.iter().map(|fellow| &**fellow))
     }
 
-    /// For how many nodes it stands.
+    /// Returns the number of nodes behind this handle.
     pub(crate) fn nodes(&self) -> usize {
         1 + self.fellows.len()
     }
 
-    /// Whose turn it is to be asked.
+    /// Returns the next node in round-robin order.
     pub(super) fn turn(&self) -> &Self {
         let count = self.calls.fetch_add(1, Ordering::Relaxed);
         self.all().nth(count % self.nodes()).unwrap_or(self)
     }
 
-    /// Its name.
+    /// Returns the node's name.
     pub(crate) fn node(&self) -> String {
         format!("{}-{}", self.id, self.number)
     }
 
-    /// Where it serves HTTP.
+    /// Returns the node's HTTP base URL.
     pub(crate) fn url(&self) -> String {
         format!("http://127.0.0.1:{}", self.port)
     }
 
-    /// Its configuration file; each node has a copy, so that a test can change one.
+    /// Returns the configuration path. Each node has a separate file so that tests can edit one
+    /// node's configuration.
     pub(crate) fn config(&self) -> PathBuf {
         self.folder.join(format!("{}.toml", self.node()))
     }
 
-    /// Changes its configuration, for the next start.
+    /// Edits the configuration, which takes effect on the next start or reload.
     pub(crate) fn edit_config(&self, edit: impl Fn(String) -> String) {
         for node in self.all() {
             let text = std::fs::read_to_string(node.config()).unwrap();
@@ -120,22 +122,23 @@ impl Node {
         }
     }
 
-    /// Its data folder.
+    /// Returns the data directory.
     pub(crate) fn data(&self) -> PathBuf {
         self.data.lock().unwrap().clone()
     }
 
-    /// Puts its data elsewhere, for the next start.
+    /// Sets the data directory for the next start.
     pub(crate) fn set_data(&self, folder: &Path) {
         *self.data.lock().unwrap() = folder.to_owned();
     }
 
-    /// Where its certificates are; each node has a folder, so that a test can change one.
+    /// Returns the certificate directory. Each node has a separate one so that tests can replace
+    /// one node's certificates.
     pub(crate) fn certificates(&self) -> PathBuf {
         self.folder.join(format!("{}-certs", self.node()))
     }
 
-    /// All that its processes have logged.
+    /// Returns the node's log output across all restarts.
     pub(crate) fn log(&self) -> String {
         std::fs::read(self.log_path()).map_or(String::new(), |bytes| {
             String::from_utf8_lossy(&bytes).into_owned()
@@ -146,7 +149,7 @@ impl Node {
         self.folder.join(format!("{}.log", self.node()))
     }
 
-    /// Starts the process without waiting for anything.
+    /// Spawns the process without waiting for startup.
     pub(crate) fn spawn(&self, extra: &[&str]) {
         for node in self.all() {
             node.spawn_one(extra);
@@ -176,12 +179,12 @@ impl Node {
         *process = Some(child);
     }
 
-    /// Starts the process and waits until it serves.
+    /// Starts the process and waits until it is serving.
     pub(crate) async fn start(&self) {
         self.start_with(&[]).await;
     }
 
-    /// As [`Self::start`], with more arguments.
+    /// Like [`Self::start`], with extra arguments.
     pub(crate) async fn start_with(&self, extra: &[&str]) {
         futures_util::future::join_all(self.all().map(|node| node.start_one(extra))).await;
     }
@@ -191,7 +194,7 @@ impl Node {
         loop {
             match self.try_start_one(extra).await {
                 Ok(()) => return,
-                // Some client on this machine may have been given the port for a moment.
+                // A client on this machine may briefly hold the port as an ephemeral port.
                 Err(failed) if failed.log.contains("in use") && Instant::now() < deadline => {
                     tokio::time::sleep(POLL).await;
                 }
@@ -205,7 +208,7 @@ impl Node {
         }
     }
 
-    /// Starts the process and waits until it serves or has ended.
+    /// Starts the process and waits until it is serving or has exited.
     pub(crate) async fn try_start(&self, extra: &[&str]) -> Result<(), NotStarted> {
         let starting = self.all().map(|node| node.try_start_one(extra));
         futures_util::future::try_join_all(starting).await.map(|_| ())
@@ -222,7 +225,7 @@ impl Node {
             let asked = self.try_call_one("GET", "/v1/cluster/status", &[], Vec::new());
             match asked.await {
                 Ok(answer) if answer.status == 200 && answer.json()["cluster"] == *self.cluster => Ok(Ok(())),
-                // It wants to know who asks.
+                // The node is up but requires authentication.
                 Ok(answer) if answer.status == 401 && answer.header("atoll-region") == self.id => Ok(Ok(())),
                 Ok(answer) => Err(answer.text()),
                 Err(error) => Err(format!("{error:?}")),
@@ -231,7 +234,7 @@ impl Node {
         .await
     }
 
-    /// How the process has ended, if it has.
+    /// Returns the exit status if the process has exited.
     fn ended(&self) -> Option<ExitStatus> {
         let mut process = self.lock();
         let status = process.as_mut()?.try_wait().unwrap()?;
@@ -239,7 +242,7 @@ impl Node {
         Some(status)
     }
 
-    /// Waits until the process has ended by itself.
+    /// Waits for the process to exit.
     pub(crate) async fn wait_for_end(&self) -> ExitStatus {
         wait_until(&format!("{} exits", self.node()), async || {
             self.ended().ok_or("still running")
@@ -247,7 +250,7 @@ impl Node {
         .await
     }
 
-    /// The memory that its process has.
+    /// Returns the resident set size of the process.
     pub(crate) fn memory_bytes(&self) -> u64 {
         self.status_bytes("VmRSS:")
     }
@@ -278,12 +281,12 @@ impl Node {
         kill_process(id, signal).unwrap();
     }
 
-    /// Ends it with SIGKILL: no chance to do anything more.
+    /// Kills the process with SIGKILL.
     pub(crate) fn kill(&self) {
         let children = self
             .all()
             .map(|node| node.lock().take().expect("the process is running"));
-        // All of them before the first is waited for: a region is lost at once.
+        // Kills every process before waiting for any, so that the whole region fails at once.
         let mut children: Vec<Child> = children.collect();
         for child in &mut children {
             child.kill().unwrap();
@@ -293,7 +296,7 @@ impl Node {
         }
     }
 
-    /// Ends it with SIGTERM, which must end it cleanly.
+    /// Stops the process with SIGTERM and asserts that it exits cleanly.
     pub(crate) async fn stop(&self) {
         self.signal(Signal::TERM);
         for node in self.all() {
@@ -325,7 +328,7 @@ impl Node {
 impl Drop for Node {
     fn drop(&mut self) {
         if let Some(mut child) = self.lock().take() {
-            // An error means that it has ended already.
+            // An error means that the process has already exited.
             let _ = child.kill();
             let _ = child.wait();
         }

@@ -1,36 +1,36 @@
-//! Ports that nobody else on this machine has, so that suites can run side by side.
+//! Allocates ports that are unique on this machine, so that test suites can run in parallel.
 
 use std::net::{TcpListener, UdpSocket};
 use std::sync::Mutex;
 
-/// The ports of this process.
+/// Ports reserved by this process.
 static PORTS: Mutex<Ports> = Mutex::new(Ports {
     claims: Vec::new(),
     left: 0..0,
 });
 
-/// Ports are taken from below the range from which the system gives ports to clients, so that no client has the port
-/// of a node that restarts.
+/// Lowest port to allocate. All ports are below the ephemeral range, so a client cannot take the
+/// port of a restarting node.
 const PORTS_FIRST: u16 = 11_000;
 
-/// A suite claims ports by the block, and a second one when the first is used up: a port is free between its choice and
-/// the start of its node, and while its node is restarted, and no other suite may take it then.
+/// Number of ports that a suite reserves at a time. Reservation keeps other suites from taking a
+/// port that is unbound because its node has not started yet or is restarting.
 const PORTS_PER_BLOCK: u16 = 300;
 
-/// Up to port 32 000.
+/// Number of blocks, which extend up to port 32,000.
 const PORT_BLOCKS: u16 = 70;
 
-/// What this process has claimed of the ports, and not given out yet. Each is used by one cluster only, also after that
-/// has ended.
+/// Ports that this process has reserved but not yet allocated. A port is never reused, even after
+/// its cluster is dropped.
 struct Ports {
-    /// Bound to the first port of each block for as long as the process runs: that is the claim.
+    /// Sockets that reserve each block by binding its first port for the lifetime of the process.
     claims: Vec<UdpSocket>,
     left: std::ops::Range<u16>,
 }
 
 impl Ports {
     fn claim(&mut self) {
-        // Suites that run side by side begin at different places.
+        // Parallel suites start searching at different blocks.
         let begin = std::process::id().wrapping_mul(2_654_435_761);
         let free = (0..u32::from(PORT_BLOCKS)).find_map(|step| {
             let block = u16::try_from(begin.wrapping_add(step) % u32::from(PORT_BLOCKS)).unwrap();
@@ -44,9 +44,9 @@ impl Ports {
     }
 }
 
-/// A port that is free for TCP and for UDP.
+/// Returns a port that is free for both TCP and UDP.
 pub(crate) fn free_port() -> u16 {
-    // Somebody who does not know of blocks may have it.
+    // An unrelated process may be using a port in the reserved block.
     let is_free = |port: &u16| {
         TcpListener::bind(("127.0.0.1", *port)).is_ok() && UdpSocket::bind(("127.0.0.1", *port)).is_ok()
     };

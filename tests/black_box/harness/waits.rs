@@ -1,4 +1,4 @@
-//! Waiting until a region shows what a test expects of it.
+//! Helpers that wait for a region to report an expected state.
 
 use serde_json::Value;
 
@@ -6,8 +6,8 @@ use super::node::Node;
 use super::{check, wait_until};
 
 impl Node {
-    /// Waits until what this region shows of its link to another one is so, all in one look, and gives it. Any node may be the
-    /// one to which that happens.
+    /// Waits until the peer's status entry on any node of this region satisfies `is_so`, and
+    /// returns that entry.
     pub(crate) async fn waits_for_peer(
         &self,
         peer: &str,
@@ -21,7 +21,7 @@ impl Node {
         .await
     }
 
-    /// As [`Self::waits_for_peer`], of all its nodes; gives what one of them shows.
+    /// Like [`Self::waits_for_peer`], but waits on every node. Returns the last node's entry.
     async fn all_wait_for_peer(&self, peer: &str, what: &str, is_so: impl Fn(&Value) -> bool) -> Value {
         let mut shown = Value::Null;
         for node in self.all() {
@@ -34,19 +34,20 @@ impl Node {
         shown
     }
 
-    /// Waits until all nodes of this region show its link to another one in this state, and gives what the last one shows.
+    /// Waits until every node of this region reports the link to `peer` in state `link`. Returns
+    /// the last node's entry.
     pub(crate) async fn waits_for_link(&self, peer: &str, link: &str) -> Value {
         self.all_wait_for_peer(peer, &format!("as {link}"), |shown| shown["link"] == link)
             .await
     }
 
-    /// Waits until this region shows these words as the last error of its link to another one.
+    /// Waits until the last error of the link to `peer` contains `words`.
     pub(crate) async fn waits_for_error(&self, peer: &str, words: &str) -> Value {
         self.waits_for_peer(peer, &format!("with {words:?}"), |shown| says(shown, words))
             .await
     }
 
-    /// Waits until this region shows its link to another one in this state, and with it these words as its last error.
+    /// Waits until the link to `peer` is in state `link` and its last error contains `words`.
     pub(crate) async fn waits_for_link_that_says(&self, peer: &str, link: &str, words: &str) -> Value {
         self.waits_for_peer(peer, &format!("as {link} with {words:?}"), |shown| {
             shown["link"] == link && says(shown, words)
@@ -54,7 +55,8 @@ impl Node {
         .await
     }
 
-    /// Waits until this region is in this state, and gives its status. All its nodes are, unless one of them has met a fault.
+    /// Waits until this region is in `state` and returns its status. `healthy` must be reported by
+    /// every node. Other states need only one node, because a fault may be local to it.
     pub(crate) async fn waits_for_state(&self, state: &str) -> Value {
         let mut shown = Value::Null;
         let (all, any) = (self.fellows.len() + 1, 1);
@@ -71,7 +73,7 @@ impl Node {
         shown
     }
 
-    /// Waits until this region has logged these words.
+    /// Waits until any node of this region has logged `words`.
     pub(crate) async fn waits_for_log(&self, words: &str) {
         wait_until(&format!("{} logs {words:?}", self.node()), async || {
             let logs: Vec<String> = self.all().map(Self::log).collect();
@@ -80,7 +82,7 @@ impl Node {
         .await;
     }
 
-    /// Waits until nothing is under way between this region and another one: then the lag is 0 and the backlog empty.
+    /// Waits until the link to `peer` is up and healthy, with zero lag and an empty backlog.
     pub(crate) async fn waits_for_idle(&self, peer: &str) -> Value {
         let is_idle = |shown: &Value| {
             let is_level = shown["lag_ms"] == 0 && shown["backlog_changes"] == 0;
@@ -90,7 +92,7 @@ impl Node {
     }
 }
 
-/// Whether the last error of a link has these words.
+/// Returns whether a link's last error contains `words`.
 fn says(shown: &Value, words: &str) -> bool {
     shown["last_error"]
         .as_str()

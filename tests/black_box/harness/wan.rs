@@ -1,4 +1,4 @@
-//! A relay between the regions of a cluster, as a process: `atoll wan`.
+//! Runs `atoll wan` as a relay process between the regions of a cluster.
 
 use std::fs::File;
 use std::path::PathBuf;
@@ -10,10 +10,10 @@ use super::cluster::ClusterBuilder;
 use super::command::atoll_command;
 use super::{Cluster, Region, wait_until};
 
-/// Decides the chances of every relay, so that a test that fails can be repeated as far as chances go.
+/// Fixed seed that makes the relay's random decisions reproducible.
 const SEED: &str = "7";
 
-/// A running relay. Its process ends when it is dropped.
+/// A running relay, killed when dropped.
 pub(crate) struct Wan {
     child: Child,
     output: PathBuf,
@@ -23,18 +23,20 @@ pub(crate) struct Wan {
 }
 
 impl Cluster {
-    /// Three regions that dial each other through a relay, and the relay; `links` are tables of the configuration.
+    /// Starts a relay and three regions that connect through it. `links` is appended to the
+    /// configuration.
     pub(crate) async fn start_over_wan(links: &str) -> (Self, Wan) {
         Self::builder().tables(links).start_over_wan().await
     }
 }
 
 impl ClusterBuilder<'_> {
-    /// Regions that dial each other through a relay, and the relay.
+    /// Starts a relay and a cluster whose regions connect through it.
     pub(crate) async fn start_over_wan(self) -> (Cluster, Wan) {
         let cluster = self.prepare().await;
         let wan = Wan::start(&cluster).await;
-        // A node may not serve before others of its region run.
+        // Starts concurrently, because a node may not serve until the rest of its region is
+        // running.
         let starting = cluster.nodes().iter().map(|node| wan.start_region(node));
         futures_util::future::join_all(starting).await;
         cluster.linked().await;
@@ -43,11 +45,11 @@ impl ClusterBuilder<'_> {
 }
 
 impl Wan {
-    /// Starts a relay for the cluster and waits until it has said where it is.
+    /// Starts a relay for the cluster and waits for it to print its addresses.
     pub(crate) async fn start(cluster: &Cluster) -> Self {
         let output = cluster.folder().join("wan.out");
         let log = File::create(cluster.folder().join("wan.log")).unwrap();
-        // All ports are chosen by the system, and told in the first line.
+        // The OS assigns all ports, and the relay prints them on its first line.
         let child = atoll_command()
             .args([
                 "wan",
@@ -82,7 +84,7 @@ impl Wan {
         wan
     }
 
-    /// Starts a node that dials those of all other regions through the relay.
+    /// Starts a node that dials all other regions through the relay.
     pub(crate) async fn start_region(&self, region: &Region) {
         let mut arguments = Vec::new();
         for link in self.links.iter().filter(|link| link["from"] == region.id) {
@@ -95,18 +97,18 @@ impl Wan {
         region.start_with(&arguments).await;
     }
 
-    /// Where its control is.
+    /// Returns the URL of the relay's control API.
     pub(crate) fn control(&self) -> &str {
         &self.control
     }
 
-    /// Cuts the direction from one region to another.
+    /// Drops all packets from `from` to `to`. The reverse direction is unaffected.
     pub(crate) async fn cut(&self, from: &Region, to: &Region) {
         self.change(&format!("{}/{}", from.id, to.id), json!({ "cut": true }))
             .await;
     }
 
-    /// Lets packets pass again.
+    /// Restores packet delivery from `from` to `to`.
     pub(crate) async fn heal(&self, from: &Region, to: &Region) {
         self.change(&format!("{}/{}", from.id, to.id), json!({ "cut": false }))
             .await;
@@ -124,7 +126,7 @@ impl Wan {
         assert_eq!(answer.status().as_u16(), 200, "{}", answer.text().await.unwrap());
     }
 
-    /// What has become of the packets from one region to another.
+    /// Returns the packet counters for one direction of a link.
     pub(crate) async fn counts(&self, from: &Region, to: &Region) -> Value {
         let answer = self.client.get(format!("{}/links", self.control)).send().await;
         let links: Vec<Value> = answer.unwrap().json().await.unwrap();
@@ -137,7 +139,7 @@ impl Wan {
 
 impl Drop for Wan {
     fn drop(&mut self) {
-        // An error means that it has ended already.
+        // An error means that the process has already exited.
         let _ = self.child.kill();
         let _ = self.child.wait();
     }

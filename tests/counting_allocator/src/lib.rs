@@ -1,22 +1,22 @@
-//! The system's allocator, and a count of what each thread has allocated, so that the fuzzer can see a decoder that
-//! takes memory out of proportion to its input.
+//! Wraps the system allocator with per-thread accounting, so that the fuzzer can detect decoders
+//! whose memory use is out of proportion to their input.
 //!
-//! A package of its own because an allocator cannot be written without unsafe code, which `atoll` forbids everywhere.
-//! Only tests may depend on it. Memory that C libraries allocate is not seen.
+//! This is a separate package because an allocator requires unsafe code, which `atoll` forbids.
+//! Only tests may depend on it. Allocations by C libraries are not counted.
 
 use std::alloc::{GlobalAlloc, Layout, System};
 use std::cell::Cell;
 
-/// What a thread has done since [`Meter::start`].
+/// A thread's allocation statistics since [`Meter::start`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Usage {
-    /// The most bytes that were allocated at a time and not freed.
+    /// Peak number of live bytes.
     pub peak_bytes: usize,
-    /// How often memory was asked for.
+    /// Number of allocations, including reallocations.
     pub allocations: u64,
 }
 
-/// A measurement of the thread that started it.
+/// Measures allocations on the thread that started it.
 #[derive(Debug)]
 pub struct Meter {
     base_bytes: isize,
@@ -24,15 +24,17 @@ pub struct Meter {
 }
 
 thread_local! {
-    // Constants and without destructors, so that touching them never allocates and works while a thread ends.
-    // Signed: a thread may free what another one has allocated.
+    // These are const-initialized and have no destructors, so access never allocates and works
+    // during thread teardown. The byte counts are signed because a thread may free another thread's
+    // memory.
     static CURRENT: Cell<isize> = const { Cell::new(0) };
     static PEAK: Cell<isize> = const { Cell::new(0) };
     static ALLOCATIONS: Cell<u64> = const { Cell::new(0) };
 }
 
 impl Meter {
-    /// Begins to measure this thread. One measurement at a time: starting another moves the peak of the first.
+    /// Starts measuring the current thread. Use one meter at a time: starting another resets the
+    /// peak.
     #[must_use]
     pub fn start() -> Self {
         let base_bytes = CURRENT.get();
@@ -43,7 +45,7 @@ impl Meter {
         }
     }
 
-    /// What this thread has done since.
+    /// Returns the current thread's usage since the meter started.
     #[must_use]
     pub fn usage(&self) -> Usage {
         Usage {
@@ -53,7 +55,7 @@ impl Meter {
     }
 }
 
-/// The system's allocator, counting. Make it the global one of a test.
+/// The system allocator with allocation counting. Install it as a test binary's global allocator.
 #[derive(Debug)]
 pub struct CountingAllocator;
 
@@ -68,31 +70,32 @@ fn shrunk(bytes: usize) {
     CURRENT.set(CURRENT.get() - bytes.cast_signed());
 }
 
-// SAFETY: every call goes to the system's allocator with the arguments as they came; counting touches no memory of it.
+// SAFETY: every call is forwarded to the system allocator with unchanged arguments, and counting
+// does not touch the allocated memory.
 unsafe impl GlobalAlloc for CountingAllocator {
     unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
         grown(layout.size());
-        // SAFETY: the caller keeps the contract of `GlobalAlloc::alloc`.
+        // SAFETY: the caller upholds the contract of `GlobalAlloc::alloc`.
         unsafe { System.alloc(layout) }
     }
 
     unsafe fn alloc_zeroed(&self, layout: Layout) -> *mut u8 {
         grown(layout.size());
-        // SAFETY: the caller keeps the contract of `GlobalAlloc::alloc_zeroed`.
+        // SAFETY: the caller upholds the contract of `GlobalAlloc::alloc_zeroed`.
         unsafe { System.alloc_zeroed(layout) }
     }
 
     unsafe fn dealloc(&self, pointer: *mut u8, layout: Layout) {
         shrunk(layout.size());
-        // SAFETY: the caller keeps the contract of `GlobalAlloc::dealloc`.
+        // SAFETY: the caller upholds the contract of `GlobalAlloc::dealloc`.
         unsafe { System.dealloc(pointer, layout) }
     }
 
     unsafe fn realloc(&self, pointer: *mut u8, layout: Layout, new_size: usize) -> *mut u8 {
-        // Old and new may exist at a time, so the peak counts both.
+        // The old and new blocks may coexist, so the peak counts both.
         grown(new_size);
         shrunk(layout.size());
-        // SAFETY: the caller keeps the contract of `GlobalAlloc::realloc`.
+        // SAFETY: the caller upholds the contract of `GlobalAlloc::realloc`.
         unsafe { System.realloc(pointer, layout, new_size) }
     }
 }

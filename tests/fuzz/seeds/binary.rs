@@ -1,4 +1,4 @@
-//! Inputs of the binary targets, but for [messages](super::messages).
+//! Seeds for the binary targets, except [messages](super::messages).
 
 use std::sync::Arc;
 use std::time::SystemTime;
@@ -60,7 +60,7 @@ pub(super) fn bootstrap_record() -> BootstrapRecord {
     }
 }
 
-/// A client's key in its record, with a made-up proof.
+/// Returns an encoded access key record with a dummy signature.
 fn access_key_record(is_revoked: bool) -> Vec<u8> {
     let mut key = AccessKey {
         name: "web".to_owned(),
@@ -98,7 +98,7 @@ fn access_key_record(is_revoked: bool) -> Vec<u8> {
     .encode()
 }
 
-/// Every value under a storage key.
+/// Returns seeds for every type of stored value.
 pub(super) fn stored() -> Vec<Seed> {
     let all = samples::deltas();
     let each = all.iter().map(|delta| vec![delta.clone()]).chain([all.clone()]);
@@ -267,7 +267,7 @@ pub(super) fn stored() -> Vec<Seed> {
     seeds
 }
 
-/// Chunks of a snapshot, and the stream of records that is in them.
+/// Returns seeds for snapshot chunks and the record stream that they contain.
 pub(super) fn snapshots() -> Vec<Seed> {
     let (partition, snapshot) = (PartitionId(3), SnapshotId(0x6b01_7016_d902_aba0));
     let mut stream = BytesMut::new();
@@ -295,7 +295,7 @@ pub(super) fn snapshots() -> Vec<Seed> {
     seeds
 }
 
-/// A key of every family.
+/// Returns seeds for the keys of every column family.
 pub(super) fn keys() -> Vec<Seed> {
     let partition = PartitionId(258);
     let mut all: Vec<_> = RecordType::ALL
@@ -350,7 +350,7 @@ pub(super) fn keys() -> Vec<Seed> {
     valid("key", all)
 }
 
-/// A physical record of RocksDB's log.
+/// Builds a physical record of the RocksDB write-ahead log.
 fn record(kind: u8, payload: &[u8]) -> Vec<u8> {
     let mut covered = vec![kind];
     if matches!(kind, 5..=8) {
@@ -363,7 +363,7 @@ fn record(kind: u8, payload: &[u8]) -> Vec<u8> {
     record
 }
 
-/// Write-ahead logs, whole, torn and damaged, and marks of torn ones.
+/// Returns intact, torn and corrupt write-ahead logs, and torn-tail markers.
 pub(super) fn logs() -> Vec<Seed> {
     let whole = [record(1, b"one"), record(5, b"recyclable"), record(9, b"note")].concat();
     let in_parts = [record(2, b"first"), record(3, b"middle"), record(4, b"last")].concat();
@@ -378,7 +378,7 @@ pub(super) fn logs() -> Vec<Seed> {
     seeds
 }
 
-/// The certificates of an authority and of a node.
+/// Returns a CA certificate and a node certificate.
 pub(super) fn certificates() -> Vec<Seed> {
     let validity = Validity::days(SystemTime::now(), 365).unwrap();
     let pair = create_authority("demo".parse().unwrap(), validity).unwrap();

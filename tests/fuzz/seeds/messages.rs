@@ -1,4 +1,4 @@
-//! What nodes send each other: every message, and batches.
+//! Seeds for the messages and batches of the peer protocol.
 
 use std::sync::Arc;
 
@@ -56,7 +56,7 @@ fn vectors() -> Vec<PartitionVector> {
     ]
 }
 
-/// What the nodes of a region send each other, and any two nodes.
+/// Returns the intra-region messages and the messages common to all connections.
 fn messages_inside() -> Vec<Message> {
     let through = Hlc(0x6b01_7016_d902_aba0);
     let heartbeat = NodeHeartbeat {
@@ -100,7 +100,7 @@ fn messages_inside() -> Vec<Message> {
     ]
 }
 
-/// What regions do.
+/// Returns the cross-region messages.
 fn messages_between() -> Vec<Message> {
     let partition = PartitionId(3);
     vec![
@@ -150,7 +150,7 @@ fn messages_between() -> Vec<Message> {
     ]
 }
 
-/// Every message, and batches.
+/// Returns seeds for the message and batch targets.
 pub(super) fn messages() -> Vec<Seed> {
     let all = [messages_inside(), messages_between()].concat();
     let mut seeds = valid("message", all.iter().map(|message| message.encode().to_vec()));

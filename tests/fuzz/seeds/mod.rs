@@ -1,5 +1,7 @@
-//! Where the corpus comes from: inputs encoded from real values. `scripts/fuzz --write-corpus` writes them; a test keeps
-//! them as they are, since a changed encoding would make the corpus one of refused inputs without a word.
+//! Generates the corpus by encoding real values.
+//!
+//! `scripts/fuzz --write-corpus` writes the files, and a test checks that they are current.
+//! Otherwise, an encoding change would silently turn the corpus into rejected inputs.
 
 mod binary;
 mod messages;
@@ -8,10 +10,10 @@ mod text;
 mod values;
 mod variants;
 
-/// An input: its target, its name and its bytes.
+/// A corpus entry: target name, file name and contents.
 pub(crate) type Seed = (&'static str, String, Vec<u8>);
 
-/// All inputs that can be made again. Certificates are not among them: each has keys of its own.
+/// Returns all reproducible seeds. Certificates are excluded because their keys are random.
 pub(crate) fn all() -> Vec<Seed> {
     [
         messages::messages(),
@@ -26,7 +28,7 @@ pub(crate) fn all() -> Vec<Seed> {
     .concat()
 }
 
-/// New certificates, with new keys.
+/// Generates certificate seeds with fresh keys.
 pub(crate) fn certificates() -> Vec<Seed> {
     binary::certificates()
 }
@@ -36,7 +38,7 @@ fn valid(target: &'static str, inputs: impl IntoIterator<Item = Vec<u8>>) -> Vec
     numbered(target, "valid", inputs)
 }
 
-/// Numbered inputs that must be refused.
+/// Numbered inputs that must be rejected.
 fn refused(target: &'static str, inputs: impl IntoIterator<Item = Vec<u8>>) -> Vec<Seed> {
     numbered(target, "refused", inputs)
 }

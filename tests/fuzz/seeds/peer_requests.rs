@@ -1,4 +1,4 @@
-//! What nodes ask each other for clients, and what they are answered.
+//! Seeds for the requests that nodes forward on behalf of clients, and for the responses.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -50,7 +50,7 @@ fn tags() -> Vec<String> {
     vec!["us-east@1790000000:12".to_owned()]
 }
 
-/// Every operation and every precondition.
+/// Returns writes that cover every operation and precondition.
 fn writes() -> Vec<WriteRequest> {
     let part = samples::part;
     let put = Operation::PutRegister {
@@ -178,7 +178,7 @@ fn queries() -> Vec<Query> {
     ]
 }
 
-/// It says all that requests can say.
+/// Returns a request with every optional field set.
 fn wordy() -> Request {
     let seen = samples::version();
     Request {
@@ -291,7 +291,7 @@ fn answers() -> Vec<Answer> {
     ]
 }
 
-/// A page with all that a listing can show.
+/// Returns a listing page with every kind of entry.
 fn objects() -> ObjectPage {
     let summary = ObjectSummary {
         id: null_version(),
@@ -357,7 +357,7 @@ fn errors() -> Vec<RegionError> {
     ]
 }
 
-/// Requests and answers.
+/// Returns seeds for the request and response targets.
 pub(super) fn all() -> Vec<Seed> {
     let each = writes().into_iter().map(Transaction::single);
     let together = Transaction {

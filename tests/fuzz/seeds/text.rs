@@ -1,4 +1,4 @@
-//! Inputs of the text targets.
+//! Seeds for the text targets.
 
 use atoll::fuzzing;
 use atoll::model::hlc::{Hlc, WallTime};
@@ -22,7 +22,7 @@ const NAMES: [&str; 9] = [
     " ",
 ];
 
-/// One of two regions with every kind of line, and the smallest.
+/// A two-region configuration that covers each kind of syntax, and a minimal configuration.
 const CONFIGURATIONS: [&str; 2] = [
     r#"# two regions
 cluster = "demo"
@@ -99,7 +99,7 @@ const MAP_UPDATES: [&str; 4] = [
     r"{}",
 ];
 
-/// Two of keys, and one of the bucket `photos`.
+/// Two access key policies and a policy for the bucket `photos`.
 pub(super) const POLICIES: [&str; 3] = [
     r#"{"Statement": {"Effect": "Allow", "Action": ["atoll:*", "s3:Get*"], "Resource": "arn:atoll:::shop/*"}}"#,
     r#"{"Version": "2012-10-17", "Id": "home", "Statement": [
@@ -158,7 +158,6 @@ fn token(regions: &[&str]) -> Vec<u8> {
     TokenCodec::new("test".parse().unwrap(), []).encode(&stamps.collect())
 }
 
-/// All of them.
 pub(super) fn all() -> Vec<Seed> {
     let ledger_key = LedgerKey {
         lost_at: WallTime::from_micros(1_790_000_000_000_000),

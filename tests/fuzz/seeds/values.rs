@@ -1,4 +1,4 @@
-//! Values of the model from which the corpus is encoded.
+//! Sample model values from which the corpus is encoded.
 
 use std::sync::Arc;
 
@@ -15,7 +15,6 @@ use atoll::model::rows::{self, Row};
 use atoll::model::vector::{Dot, VersionVector};
 use bytes::Bytes;
 
-/// A replica.
 pub(crate) fn replica(region: &str, incarnation: u32) -> ReplicaId {
     ReplicaId {
         region: region.parse().unwrap(),
@@ -23,7 +22,7 @@ pub(crate) fn replica(region: &str, incarnation: u32) -> ReplicaId {
     }
 }
 
-/// A dot with a seq of three bytes.
+/// A dot whose sequence number encodes to three bytes.
 pub(crate) fn dot() -> Dot {
     Dot {
         replica: replica("eu-west", 1_790_000_000),
@@ -31,7 +30,7 @@ pub(crate) fn dot() -> Dot {
     }
 }
 
-/// A vector of three replicas.
+/// A version vector with three replicas.
 pub(crate) fn vector() -> VersionVector {
     let others = [
         Dot {
@@ -46,7 +45,6 @@ pub(crate) fn vector() -> VersionVector {
     others.into_iter().chain([dot()]).collect()
 }
 
-/// A record of a type.
 pub(crate) fn record(record_type: RecordType) -> RecordId {
     RecordId::new(
         "shop".parse().unwrap(),
@@ -55,7 +53,6 @@ pub(crate) fn record(record_type: RecordType) -> RecordId {
     )
 }
 
-/// A row of a type.
 pub(crate) fn row_id(record_type: RecordType) -> RowId {
     RowId {
         record: record(record_type),
@@ -63,7 +60,6 @@ pub(crate) fn row_id(record_type: RecordType) -> RowId {
     }
 }
 
-/// A record of the store's own.
 pub(crate) fn system_record() -> RecordId {
     RecordId::new(
         Namespace::system(),
@@ -72,7 +68,6 @@ pub(crate) fn system_record() -> RecordId {
     )
 }
 
-/// A version.
 pub(crate) fn version() -> Version {
     Version {
         hlc: Hlc(0x6b01_7016_d902_aba0),
@@ -80,7 +75,7 @@ pub(crate) fn version() -> Version {
     }
 }
 
-/// A member or field.
+/// A set member or map field name.
 pub(crate) fn part() -> SubKey {
     SubKey::new("member é").unwrap()
 }
@@ -142,7 +137,6 @@ fn object_put(value: ObjectValue) -> Delta {
     Delta::ObjectPut { part, value }
 }
 
-/// A bucket.
 pub(crate) fn bucket() -> Bucket {
     Bucket {
         id: 7,
@@ -158,7 +152,6 @@ fn pairs(name: &str) -> Vec<(String, String)> {
     vec![(name.to_owned(), "é".to_owned())]
 }
 
-/// Tags of an object.
 pub(crate) fn tags() -> ObjectTags {
     ObjectTags {
         of: version(),
@@ -166,7 +159,7 @@ pub(crate) fn tags() -> ObjectTags {
     }
 }
 
-/// Two chunks.
+/// Object data stored as two chunks.
 pub(crate) fn chunks() -> ObjectBytes {
     let chunk = |bytes: &[u8], len| ChunkRef {
         id: ChunkId::of(bytes),
@@ -175,13 +168,13 @@ pub(crate) fn chunks() -> ObjectBytes {
     ObjectBytes::Chunks(vec![chunk(b"one", 1024 * 1024), chunk(b"two", 3)])
 }
 
-/// A manifest.
+/// Object data stored through one manifest.
 pub(crate) fn manifests() -> ObjectBytes {
     let (id, len) = (ChunkId::of(b"manifest"), 5 << 30);
     ObjectBytes::Manifests(vec![ManifestRef { id, len }])
 }
 
-/// A version of an object.
+/// An object version with the given data.
 pub(crate) fn object(bytes: ObjectBytes) -> Arc<ObjectVersion> {
     let size = match &bytes {
         ObjectBytes::Inline(bytes) => bytes.len() as u64,
@@ -209,7 +202,7 @@ fn register(policy: ConflictPolicy, content: Option<Content>) -> Delta {
     }
 }
 
-/// A commit of these deltas.
+/// A commit that contains `deltas`.
 pub(crate) fn commit(deltas: Vec<Delta>) -> Commit {
     let change = |delta: Delta| Change {
         record: record(delta.record_type()),
@@ -224,7 +217,7 @@ pub(crate) fn commit(deltas: Vec<Delta>) -> Commit {
     }
 }
 
-/// The row that deltas make of which none has seen another.
+/// Merges concurrent deltas into a row.
 fn row(deltas: &[Delta]) -> Row {
     let nothing = VersionVector::new();
     let mut row = None;
@@ -247,7 +240,7 @@ pub(crate) fn register_row() -> Row {
     row(&[register(ConflictPolicy::Lww, Some(content()))])
 }
 
-/// A register with versions in conflict, one of them a delete.
+/// A register with three siblings, including a tombstone.
 pub(crate) fn siblings_row() -> Row {
     let version = |content| register(ConflictPolicy::Siblings, content);
     row(&[version(Some(content())), version(None), version(Some(content()))])
@@ -280,23 +273,23 @@ pub(crate) fn field_row() -> Row {
     row(&[put(b"{\"n\": 1.10}"), put(b"null")])
 }
 
-/// A flag that one replica has enabled and another one disabled.
+/// A flag that was concurrently enabled and disabled.
 pub(crate) fn flag_row() -> Row {
     row(&[true, false].map(|enabled| Delta::FlagPut { enabled }))
 }
 
-/// A version of an object, and another one that was written beside it.
+/// An object with two concurrent versions.
 pub(crate) fn object_row() -> Row {
     let put = |bytes| object_put(ObjectValue::Version(object(bytes)));
     row(&[put(chunks()), put(manifests())])
 }
 
-/// Tags that were set later.
+/// Object tags that were set after the upload.
 pub(crate) fn tags_row() -> Row {
     row(&[object_put(ObjectValue::Tags(tags()))])
 }
 
-/// A part of an upload.
+/// One part of a multipart upload.
 pub(crate) fn upload_row() -> Row {
     row(&[Delta::UploadPut {
         part: upload_part("u", 7).unwrap(),

@@ -1,5 +1,5 @@
-//! The variants of messages and values that the larger samples beside this file leave out, each as small as it can be: the corpus
-//! pins the bytes of all of them.
+//! Minimal seeds for the message and value variants that the other seed modules omit, so that the
+//! corpus pins the encoding of every variant.
 
 use atoll::model::agreement::{BootstrapAnswer, BootstrapRecord, BootstrapState, MemberId, NodeRole};
 use atoll::model::digest::{DigestSum, LeafId};
@@ -93,7 +93,7 @@ fn messages() -> Vec<Seed> {
         },
         Message::Starting,
     ];
-    // Two incarnations of one node are no two members.
+    // Two incarnations of the same node cannot both be members.
     let impossible = Message::Bootstrap(BootstrapAnswer {
         member: member("n1", 1),
         nodes: ["n1".parse().unwrap()].into(),
@@ -171,7 +171,7 @@ fn stored() -> Vec<Seed> {
             outcomes.iter().map(idempotency::encode_remembered),
         ),
         valid("entry", entries.iter().map(encode_entry)),
-        // It would not be listed.
+        // A register without versions never appears in the listing index.
         refused(
             "summary",
             [values::encode_summary(&Summary::Register(Vec::new()))],
@@ -206,7 +206,7 @@ fn raft_entries() -> Vec<Seed> {
     ];
     [
         valid("raft-entry", payloads.map(|payload| entry(772, payload))),
-        // Nothing could follow it.
+        // The maximum index is invalid because it has no successor.
         refused("raft-entry", [entry(u64::MAX, StoredPayload::Blank)]),
     ]
     .concat()
@@ -234,7 +234,6 @@ fn keys() -> Vec<Seed> {
     valid("key", [outcome.encode(), time.encode(), entry.encode()])
 }
 
-/// All of them.
 pub(super) fn all() -> Vec<Seed> {
     [messages(), stored(), raft_entries(), keys()].concat()
 }

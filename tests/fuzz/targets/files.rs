@@ -1,4 +1,5 @@
-//! Files that are read before anything protects them: write-ahead logs, marks, certificates.
+//! Targets for files that are parsed before any integrity check: write-ahead logs, markers and
+//! certificates.
 
 use std::cell::OnceCell;
 use std::fs;
@@ -11,7 +12,7 @@ use tempfile::TempDir;
 use super::Verdict;
 
 thread_local! {
-    /// One for each thread; each input replaces the file of the one before.
+    /// Per-thread scratch directory. Each input replaces the previous file.
     static FOLDER: OnceCell<TempDir> = const { OnceCell::new() };
 }
 
@@ -20,14 +21,14 @@ fn with_file<T>(name: &str, input: &[u8], read: impl FnOnce(&Path) -> T) -> T {
         let folder = folder
             .get_or_init(|| tempfile::tempdir().expect("failed to create a temporary directory"))
             .path();
-        // Truncating the old file instead would have some file systems wait for the disk at each input.
+        // Truncating instead of removing makes some file systems wait for the disk on every input.
         let _ = fs::remove_file(folder.join(name));
         fs::write(folder.join(name), input).expect("failed to write the input file");
         read(folder)
     })
 }
 
-/// A write-ahead log: read to an end, and what is reported lies in it.
+/// Checks that reading a write-ahead log terminates and only reports offsets within the file.
 pub(super) fn write_ahead_log(input: &[u8]) -> Verdict {
     let reading = with_file("000007.log", input, fuzzing::read_logs).expect("the directory is readable");
     let size = input.len() as u64;
@@ -42,14 +43,14 @@ pub(super) fn write_ahead_log(input: &[u8]) -> Verdict {
     Verdict::of(is_whole)
 }
 
-/// The mark of a torn log end: a torn mark is a mark too.
+/// Checks that a torn-tail marker is recognized even if the marker itself is incomplete.
 pub(super) fn torn_tail_mark(input: &[u8]) -> Verdict {
     let mark = with_file("torn-tail", input, fuzzing::torn_tail_mark);
     assert_eq!(mark.is_some(), std::str::from_utf8(input).is_ok());
     Verdict::of(mark.is_some_and(|mark| mark.bytes > 0))
 }
 
-/// A certificate in DER: the names in it are valid ones.
+/// Parses a DER certificate, which is accepted if it has valid node or CA names.
 pub(super) fn certificate(input: &[u8]) -> Verdict {
     let of_node = identity_of(input).is_ok();
     let of_authority = cluster_of_authority("ca.pem", input).is_ok();

@@ -1,4 +1,4 @@
-//! What clients send: paths, queries, bodies, and whole requests to the surface.
+//! Targets for client input: paths, query strings, bodies and complete HTTP requests.
 
 use std::cell::Cell;
 use std::mem::ManuallyDrop;
@@ -21,13 +21,13 @@ use tower::ServiceExt as _;
 use super::Verdict;
 use crate::judge::input_expands_to;
 
-/// A raw path: its route, its segments as names, and its text percent-decoded.
+/// Checks routing, segment parsing and percent-decoding of a raw path.
 pub(super) fn path(input: &[u8]) -> Verdict {
     let Ok(text) = std::str::from_utf8(input) else {
         return Verdict::Refused;
     };
     if let Some(decoded) = fuzzing::percent_decoded(text) {
-        // Encoding every byte is the one encoding that any decoder must undo.
+        // Any decoder must be able to reverse the encoding that escapes every byte.
         let encoded: String = decoded.bytes().map(|byte| format!("%{byte:02X}")).collect();
         assert_eq!(fuzzing::percent_decoded(&encoded), Some(decoded));
     }
@@ -53,7 +53,7 @@ pub(super) fn path(input: &[u8]) -> Verdict {
     Verdict::Accepted
 }
 
-/// A raw query of a listing: within the limits of pages.
+/// Checks that an accepted listing query is within the pagination limits.
 pub(super) fn query(input: &[u8]) -> Verdict {
     let Ok(text) = std::str::from_utf8(input) else {
         return Verdict::Refused;
@@ -68,7 +68,7 @@ pub(super) fn query(input: &[u8]) -> Verdict {
     Verdict::Accepted
 }
 
-/// The body of an update of a map: values stay JSON, byte for byte as they were sent.
+/// Checks that the values in a map update remain valid JSON and are preserved byte for byte.
 pub(super) fn map_update(input: &[u8]) -> Verdict {
     let Some(operation) = fuzzing::map_update(&Bytes::copy_from_slice(input)) else {
         return Verdict::Refused;
@@ -87,12 +87,13 @@ pub(super) fn map_update(input: &[u8]) -> Verdict {
     Verdict::Accepted
 }
 
-/// A whole request as HTTP/1 writes it, without its version: answered, never with 500, and errors as problems.
+/// Sends a request in HTTP/1 syntax, without the version. Checks that the response is never a 500
+/// and that errors are problem details.
 pub(super) fn request(input: &[u8]) -> Verdict {
     let Some(request) = parse_request(input) else {
         return Verdict::Refused;
     };
-    // Put back only if all is well: the next request must not suffer from this one.
+    // The server is only put back if it is healthy, so that one input cannot break the next.
     let mut server = match SERVER.take().map(ManuallyDrop::into_inner) {
         Some(server) if server.requests < REQUESTS_PER_NODE => server,
         _ => Server::start(),
@@ -115,7 +116,7 @@ pub(super) fn request(input: &[u8]) -> Verdict {
             serde_json::from_slice(&body).expect("problem details are valid JSON");
         assert_eq!(problem["status"], parts.status.as_u16());
     }
-    // What a client can make must be what a peer accepts.
+    // Peers must accept every commit that a client can produce.
     let log = LogKey::partition_range(PartitionId(0));
     let newest = server.node.context().store.last(Family::Log, &log.from, &log.to);
     if let Some((_, commit)) = newest.unwrap() {
@@ -130,13 +131,14 @@ pub(super) fn request(input: &[u8]) -> Verdict {
     Verdict::of(parts.status.is_success() || parts.status.is_redirection())
 }
 
-/// More than a node and its OpenAPI document take.
+/// Upper bound on the memory used by a node and its OpenAPI document.
 const NODE_BYTES_MAX: usize = 1024 * 1024;
 
-/// Enough that starting nodes takes less time than the requests, and few enough that listings stay short.
+/// Requests before the node is replaced. Large enough to amortize startup, and small enough to keep
+/// listings short.
 const REQUESTS_PER_NODE: usize = 100;
 
-/// What every node has before its first request: records of each type, and one register with two versions.
+/// Initial data for every node: records of several types, and a register with two siblings.
 const RECORDS: [&str; 8] = [
     "PUT /v1/data/shop/registers/k\n\nhello",
     "POST /v1/data/shop/counters/visits\n\n{\"add\":70000}",
@@ -149,11 +151,11 @@ const RECORDS: [&str; 8] = [
 ];
 
 thread_local! {
-    /// Not dropped with its thread, whose other values may be gone by then.
+    /// Never dropped at thread exit, when other thread-locals may already have been destroyed.
     static SERVER: Cell<Option<ManuallyDrop<Server>>> = const { Cell::new(None) };
 }
 
-/// A node, and how many requests it has had.
+/// A node and the number of requests that it has served.
 struct Server {
     node: Assembly,
     runtime: Runtime,
@@ -162,9 +164,9 @@ struct Server {
 
 impl Server {
     fn start() -> Self {
-        // Not to be blamed on the input that comes first.
+        // Do not charge the node's startup to the first input's budget.
         input_expands_to(NODE_BYTES_MAX);
-        // Its time moves only while a request waits, which then takes none.
+        // With a paused clock, requests that wait take no real time.
         let runtime = tokio::runtime::Builder::new_current_thread()
             .enable_time()
             .start_paused(true)
@@ -199,8 +201,8 @@ async fn answer(node: &Assembly, request: Request<Body>) -> (Parts, Bytes) {
     )
 }
 
-/// The request in `METHOD target`, lines of headers, an empty line, and the body; none where HTTP libraries below the
-/// surface would refuse it.
+/// Parses `METHOD target`, header lines, an empty line and the body. Returns `None` for input that
+/// the HTTP library would reject.
 fn parse_request(input: &[u8]) -> Option<Request<Body>> {
     let (head, body) = match input.windows(2).position(|two| two == b"\n\n") {
         Some(end) => (&input[..end], &input[end + 2..]),
@@ -220,7 +222,7 @@ fn parse_request(input: &[u8]) -> Option<Request<Body>> {
     }
     let body = body.to_vec();
     *request.body_mut() = if request.headers().contains_key(header::TRANSFER_ENCODING) {
-        // In pieces, as it may arrive.
+        // Stream the body in small chunks, as the network might deliver it.
         let pieces: Vec<_> = body
             .chunks(7)
             .map(|piece| Ok::<_, std::io::Error>(Bytes::copy_from_slice(piece)))

@@ -1,4 +1,5 @@
-//! Storage keys: one target for all families, since what a decoder must do with the key of another is refuse it.
+//! A single target for the storage keys of all column families, so that each decoder is also tested
+//! against the keys of other families.
 
 use std::fmt::Debug;
 
@@ -17,7 +18,8 @@ use atoll::wire::keys::{end_of_prefix, meta};
 
 use super::Verdict;
 
-/// Any key: each decoder refuses it or decodes it to what encodes to exactly these bytes, since a key is its bytes.
+/// Checks that each decoder either rejects the key or re-encodes it to exactly the same bytes. Key
+/// encodings must be canonical.
 pub(super) fn key(input: &[u8]) -> Verdict {
     let end = end_of_prefix(input);
     assert!(end.is_empty() || end.as_slice() > input);

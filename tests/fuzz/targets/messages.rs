@@ -1,4 +1,4 @@
-//! What nodes send: frames, and the batches and requests in them.
+//! Targets for peer frames and the batches and requests that they contain.
 
 use atoll::context::errors::RegionError;
 use atoll::context::views::Answer;
@@ -13,7 +13,7 @@ use atoll::wire::requests::{PeerRequest, decode_answer, encode_answer};
 use super::Verdict;
 use crate::judge::input_expands_to;
 
-/// A frame: what decodes round-trips, and a batch in it is unpacked within bounds.
+/// Checks that a decoded frame round-trips and that any batch in it unpacks within bounds.
 pub(super) fn message(input: &[u8]) -> Verdict {
     let Ok(message) = Message::decode(input) else {
         return Verdict::Refused;
@@ -32,8 +32,8 @@ pub(super) fn message(input: &[u8]) -> Verdict {
     Verdict::Accepted
 }
 
-/// What a node asks another one for a client: what decodes round-trips, and its writes are within the limits of a request and can be
-/// asked of a partition.
+/// Checks that a forwarded request round-trips, and that its writes are within the request limits
+/// and valid for a partition.
 pub(super) fn peer_request(input: &[u8]) -> Verdict {
     let Ok(request) = PeerRequest::decode(input) else {
         return Verdict::Refused;
@@ -53,7 +53,7 @@ pub(super) fn peer_request(input: &[u8]) -> Verdict {
     Verdict::Accepted
 }
 
-/// What it is answered: what decodes is encoded the same again.
+/// Checks that a decoded peer response has a stable encoding.
 pub(super) fn peer_answer(input: &[u8]) -> Verdict {
     let decode = decode_answer::<Result<Answer, RegionError>>;
     let Ok(answer) = decode(input) else {
@@ -64,7 +64,7 @@ pub(super) fn peer_answer(input: &[u8]) -> Verdict {
     Verdict::Accepted
 }
 
-/// What a region does with the vectors of a peer, whatever they claim.
+/// Runs the operations that a region performs on a peer's untrusted version vectors.
 fn use_as_a_receiver(vectors: &[PartitionVector]) {
     let mut merged = VersionVector::new();
     let mut common = vectors
@@ -79,8 +79,8 @@ fn use_as_a_receiver(vectors: &[PartitionVector]) {
     }
 }
 
-/// The compressed part of a batch alone: four bytes of announced length, then what was compressed. Mutating a frame
-/// around it would mostly break the frame.
+/// Unpacks a four-byte declared length followed by compressed data. The frame is omitted because
+/// most mutations would only corrupt the framing.
 pub(super) fn batch(input: &[u8]) -> Verdict {
     let Some((announced, compressed)) = input.split_first_chunk::<4>() else {
         return Verdict::Refused;
@@ -91,14 +91,14 @@ pub(super) fn batch(input: &[u8]) -> Verdict {
     }))
 }
 
-/// Unpacks a batch; what comes out round-trips and is not larger than announced.
+/// Unpacks a batch and checks that the result round-trips and does not exceed the declared size.
 fn unpack(batch: Batch) -> bool {
     let announced_bytes = match &batch {
         Batch::Plain(_) => 0,
         Batch::Zstd { plain_bytes, bytes } => {
             let announced = usize::try_from(*plain_bytes).unwrap();
             if announced <= limits::FRAME_BYTES_MAX {
-                // What the announced bytes decode to counts as input, since they may be good ones.
+                // Count the decompressed bytes as input for the budget, since they may be valid.
                 let plain = zstd::bulk::decompress(bytes, announced).map_or(0, |plain| plain.len());
                 input_expands_to(plain + announced / super::CODEC.bytes_per_byte);
             }

@@ -1,7 +1,9 @@
-//! The targets: every parser of bytes that come from a peer, a client or a disk, with what it must keep.
+//! Fuzz targets: every parser of input from a peer, a client or a disk, with its required
+//! properties.
 //!
-//! A target panics when a property does not hold. It must be a function of its input alone; a whole request also finds
-//! what a few before it have written, which is the same in each run.
+//! A target panics when a property is violated, and must depend only on its input. The exception is
+//! the HTTP request target, which also sees the writes of a few earlier inputs. Those are the same
+//! in every run.
 
 mod files;
 mod http;
@@ -12,17 +14,16 @@ mod text;
 
 use crate::judge::Budget;
 
-/// What became of an input.
+/// The result of running a target on one input.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Verdict {
-    /// It was decoded, and what must hold then holds.
+    /// The input was decoded and all properties hold.
     Accepted,
-    /// It was refused in order.
+    /// The input was rejected cleanly.
     Refused,
 }
 
 impl Verdict {
-    /// Accepted where something was decoded.
     pub(crate) fn of(is_accepted: bool) -> Self {
         if is_accepted {
             Self::Accepted
@@ -35,52 +36,52 @@ impl Verdict {
 /// A parser under test.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Target {
-    /// Its name, and that of its folder in the corpus.
+    /// Name of the target and of its corpus directory.
     pub(crate) name: &'static str,
-    /// Parses, and checks what must hold.
+    /// Parses an input and checks the target's properties.
     pub(crate) run: fn(&[u8]) -> Verdict,
-    /// What it may take.
+    /// Resource limits per input.
     pub(crate) budget: Budget,
 }
 
-/// Of the binary codec. It reserves memory for an announced list of at most 1 MiB, for each list inside another; for
-/// announced bytes at most 256 times the input; and its smallest elements, of one or two bytes, become up to 64 in memory,
-/// three times over while a list grows.
+/// Budget for the binary codec. It preallocates up to 1 MiB per list nesting level, and up to 256
+/// times the input size for byte strings. Elements of one or two bytes can occupy 64 bytes in
+/// memory, or three times that while a list grows.
 const CODEC: Budget = Budget {
     fixed_bytes: 4 * 1024 * 1024,
     bytes_per_byte: 512,
     allocations_per_byte: 8,
 };
 
-/// Of parsers that copy what they read once or twice, in pieces, and put it into errors.
+/// Budget for parsers that copy parts of their input once or twice, including into error messages.
 const PLAIN: Budget = Budget {
     fixed_bytes: 64 * 1024,
     bytes_per_byte: 64,
     allocations_per_byte: 4,
 };
 
-/// Of `regions.toml` and policies: the tree of their values is large beside their text.
+/// Budget for `regions.toml` and policies, whose parse trees are much larger than their text.
 const TREE: Budget = Budget {
     fixed_bytes: 256 * 1024,
     bytes_per_byte: 1024,
     allocations_per_byte: 16,
 };
 
-/// Of the reader of write-ahead logs: it reads blocks of 32 KiB, and begins anew at each place that looks like a record.
+/// Budget for the write-ahead log reader, which reads 32 KiB blocks and restarts at every plausible
+/// record header.
 const BLOCKS: Budget = Budget {
     fixed_bytes: 256 * 1024,
     bytes_per_byte: 4,
     allocations_per_byte: 8,
 };
 
-/// Of a request over the whole HTTP surface, with its answer.
+/// Budget for a complete HTTP request and its response.
 const REQUEST: Budget = Budget {
     fixed_bytes: 512 * 1024,
     bytes_per_byte: 128,
     allocations_per_byte: 16,
 };
 
-/// All targets.
 pub(crate) const ALL: &[Target] = &[
     target("message", messages::message, CODEC),
     target("peer-request", messages::peer_request, CODEC),

@@ -1,4 +1,4 @@
-//! Values under the storage keys. Commits also come from peers.
+//! Targets for stored values. Commits are also received from peers.
 
 use std::convert::Infallible;
 use std::fmt::Debug;
@@ -24,7 +24,7 @@ use bytes::BytesMut;
 
 use super::Verdict;
 
-/// What decodes encodes to bytes that decode to the same.
+/// Decodes `input` and checks that the value survives an encode and decode round trip.
 fn round_trip<T: PartialEq + Debug>(
     input: &[u8],
     decode: impl Fn(&[u8]) -> Result<T, DecodeError>,
@@ -35,7 +35,8 @@ fn round_trip<T: PartialEq + Debug>(
     Some(value)
 }
 
-/// A commit: its header agrees with it, and a receiver can use all of it, whatever it claims.
+/// Checks that a commit matches its header and that a receiver can process it, whatever its
+/// contents.
 pub(super) fn commit(input: &[u8]) -> Verdict {
     let header = values::peek_commit(input);
     if let Ok(header) = &header {
@@ -112,7 +113,7 @@ fn row(record_type: RecordType, input: &[u8]) -> Option<Row> {
     )
 }
 
-/// A register's row: also what is shown of it.
+/// Round-trips a register row and computes its visible versions, entity tag and summary.
 pub(super) fn register_row(input: &[u8]) -> Verdict {
     let Some(Row::Register(row)) = row(RecordType::Register, input) else {
         return Verdict::Refused;
@@ -123,7 +124,7 @@ pub(super) fn register_row(input: &[u8]) -> Verdict {
     Verdict::Accepted
 }
 
-/// A counter's row: also its value and tag.
+/// Round-trips a counter row and computes its value and entity tag.
 pub(super) fn counter_row(input: &[u8]) -> Verdict {
     let Some(Row::Counter(row)) = row(RecordType::Counter, input) else {
         return Verdict::Refused;
@@ -132,7 +133,7 @@ pub(super) fn counter_row(input: &[u8]) -> Verdict {
     Verdict::Accepted
 }
 
-/// The row of a set's member: also its tag.
+/// Round-trips a set member row and computes its entity tag.
 pub(super) fn member_row(input: &[u8]) -> Verdict {
     let Some(Row::Member(row)) = row(RecordType::Set, input) else {
         return Verdict::Refused;
@@ -141,7 +142,7 @@ pub(super) fn member_row(input: &[u8]) -> Verdict {
     Verdict::Accepted
 }
 
-/// The row of a map's field: also what is shown of it.
+/// Round-trips a map field row and computes its visible version and entity tag.
 pub(super) fn field_row(input: &[u8]) -> Verdict {
     let Some(Row::Field(row)) = row(RecordType::Map, input) else {
         return Verdict::Refused;
@@ -153,7 +154,7 @@ pub(super) fn field_row(input: &[u8]) -> Verdict {
     Verdict::Accepted
 }
 
-/// A flag's row: also what is shown of it.
+/// Round-trips a flag row and computes its value and entity tag.
 pub(super) fn flag_row(input: &[u8]) -> Verdict {
     let Some(Row::Flag(row)) = row(RecordType::Flag, input) else {
         return Verdict::Refused;
@@ -162,7 +163,7 @@ pub(super) fn flag_row(input: &[u8]) -> Verdict {
     Verdict::Accepted
 }
 
-/// The row of an object's version or tags: also the chunks that it refers to.
+/// Round-trips an object version or tag row and collects the chunks that it references.
 pub(super) fn object_row(input: &[u8]) -> Verdict {
     let Some(row) = row(RecordType::Object, input) else {
         return Verdict::Refused;
@@ -177,7 +178,7 @@ pub(super) fn object_row(input: &[u8]) -> Verdict {
     Verdict::Accepted
 }
 
-/// The row of a part of an upload.
+/// Round-trips the row of a multipart upload part.
 pub(super) fn upload_row(input: &[u8]) -> Verdict {
     let Some(row) = row(RecordType::Upload, input) else {
         return Verdict::Refused;
@@ -186,17 +187,17 @@ pub(super) fn upload_row(input: &[u8]) -> Verdict {
     Verdict::Accepted
 }
 
-/// What the ledger has of an object.
+/// Round-trips an object value from the conflict log.
 pub(super) fn lost_object(input: &[u8]) -> Verdict {
     Verdict::of(round_trip(input, values::decode_lost_object, values::encode_lost_object).is_some())
 }
 
-/// A summary in the listing index.
+/// Round-trips a summary from the listing index.
 pub(super) fn summary(input: &[u8]) -> Verdict {
     Verdict::of(round_trip(input, values::decode_summary, values::encode_summary).is_some())
 }
 
-/// The state of a partition.
+/// Round-trips a partition's state.
 pub(super) fn partition_state(input: &[u8]) -> Verdict {
     let state = round_trip(
         input,
@@ -209,12 +210,12 @@ pub(super) fn partition_state(input: &[u8]) -> Verdict {
     Verdict::of(state.is_some())
 }
 
-/// An entry of the conflict ledger.
+/// Round-trips a conflict log entry.
 pub(super) fn ledger_entry(input: &[u8]) -> Verdict {
     Verdict::of(round_trip(input, values::decode_ledger_entry, values::encode_ledger_entry).is_some())
 }
 
-/// What was decided of a write with an idempotency key.
+/// Round-trips the outcome stored for an idempotency key.
 pub(super) fn remembered_outcome(input: &[u8]) -> Verdict {
     let remembered = round_trip(
         input,
@@ -224,22 +225,23 @@ pub(super) fn remembered_outcome(input: &[u8]) -> Verdict {
     Verdict::of(remembered.is_some())
 }
 
-/// What the nodes of a region agree on.
+/// Round-trips the payload that a region replicates through Raft.
 pub(super) fn entry(input: &[u8]) -> Verdict {
     Verdict::of(round_trip(input, group::decode_entry, group::encode_entry).is_some())
 }
 
-/// An entry of a group's log, which also comes from the other members.
+/// Round-trips a Raft log entry. These entries are also received from other members.
 pub(super) fn raft_entry(input: &[u8]) -> Verdict {
     Verdict::of(round_trip(input, raft::decode_entry, raft::encode_entry).is_some())
 }
 
-/// A chunk of a snapshot.
+/// Round-trips a snapshot chunk.
 pub(super) fn snapshot_chunk(input: &[u8]) -> Verdict {
     Verdict::of(round_trip(input, snapshot::decode_chunk, snapshot::encode_chunk).is_some())
 }
 
-/// The records in the chunks of a snapshot: in pieces they are the same as in one, and encode to the same bytes.
+/// Checks that snapshot records decode identically when the input is split, and re-encode to the
+/// same bytes.
 pub(super) fn snapshot_records(input: &[u8]) -> Verdict {
     let Some((records, left)) = records_in(input, input.len().max(1)) else {
         assert!(records_in(input, 3).is_none());
@@ -254,7 +256,8 @@ pub(super) fn snapshot_records(input: &[u8]) -> Verdict {
     Verdict::of(left == 0 && !records.is_empty())
 }
 
-/// The records, and how many bytes are left over.
+/// Decodes `input` in pieces of the given size. Returns the records and the number of unconsumed
+/// bytes.
 fn records_in(input: &[u8], piece: usize) -> Option<(Vec<Record>, usize)> {
     let (mut reader, mut records, mut taken) = (RecordReader::default(), Vec::new(), 0);
     for piece in input.chunks(piece) {
@@ -268,12 +271,12 @@ fn records_in(input: &[u8], piece: usize) -> Option<(Vec<Record>, usize)> {
     Some((records, input.len() - taken))
 }
 
-/// A namespace's configuration, which replicates like data.
+/// Round-trips a namespace setting, which is replicated like user data.
 pub(super) fn namespace_configuration(input: &[u8]) -> Verdict {
     Verdict::of(round_trip(input, namespace::decode, namespace::encode).is_some())
 }
 
-/// The record of a client's key, which any node can write, and the key in it.
+/// Round-trips a signed access key record, which any node can write, and the key that it contains.
 pub(super) fn access_key(input: &[u8]) -> Verdict {
     let Some(signed) = round_trip(input, SignedKey::decode, SignedKey::encode) else {
         return Verdict::Refused;
@@ -286,12 +289,12 @@ pub(super) fn access_key(input: &[u8]) -> Verdict {
     Verdict::Accepted
 }
 
-/// What a data folder says of the bootstrap of its region.
+/// Round-trips the region bootstrap state stored in a data directory.
 pub(super) fn bootstrap(input: &[u8]) -> Verdict {
     Verdict::of(round_trip(input, bootstrap::decode_bootstrap, bootstrap::encode_bootstrap).is_some())
 }
 
-/// The identity of a data folder.
+/// Round-trips the identity of a data directory.
 pub(super) fn identity(input: &[u8]) -> Verdict {
     let Some(identity) = fuzzing::identity(input) else {
         return Verdict::Refused;

@@ -1,4 +1,5 @@
-//! Text that people, clients and peers write: names, opaque tokens, lines to load, the configuration.
+//! Targets for text from operators, clients and peers: names, opaque tokens, bulk load input and
+//! configuration.
 
 use std::cell::Cell;
 use std::fmt::Display;
@@ -18,7 +19,7 @@ use atoll::wire::session::TokenCodec;
 
 use super::Verdict;
 
-/// A text as every kind of name: what is accepted is shown as it was written.
+/// Parses the input as every kind of name and checks that accepted names display unchanged.
 pub(super) fn name(input: &[u8]) -> Verdict {
     let Ok(text) = std::str::from_utf8(input) else {
         return Verdict::Refused;
@@ -46,7 +47,7 @@ fn shown_alike<T: FromStr + Display>(text: &str) -> bool {
     true
 }
 
-/// Addresses are brought into one form, which stays as it is.
+/// Checks that address normalization is idempotent.
 fn host_port(text: &str) -> bool {
     let Ok(address) = text.parse::<HostPort>() else {
         return false;
@@ -57,7 +58,7 @@ fn host_port(text: &str) -> bool {
     true
 }
 
-/// An `Atoll-Context`.
+/// Round-trips an `Atoll-Context` header.
 pub(super) fn context(input: &[u8]) -> Verdict {
     let Ok(text) = std::str::from_utf8(input) else {
         return Verdict::Refused;
@@ -72,7 +73,8 @@ pub(super) fn context(input: &[u8]) -> Verdict {
     Verdict::Accepted
 }
 
-/// A cursor of the conflict ledger: only what the listing gives out is taken, so that it goes on where it stopped.
+/// Checks that only canonical conflict log cursors are accepted, and that the listing resumes
+/// directly after the cursor.
 pub(super) fn cursor(input: &[u8]) -> Verdict {
     let Ok(text) = std::str::from_utf8(input) else {
         return Verdict::Refused;
@@ -87,7 +89,7 @@ pub(super) fn cursor(input: &[u8]) -> Verdict {
     Verdict::Accepted
 }
 
-/// The words of a peer: shown cut and without control characters.
+/// Checks that text from a peer is truncated and free of control characters when displayed.
 pub(super) fn peer_words(input: &[u8]) -> Verdict {
     let shown = fuzzing::peer_words(input);
     assert!(shown.len() <= atoll::model::limits::CLOSE_REASON_BYTES_MAX);
@@ -96,7 +98,8 @@ pub(super) fn peer_words(input: &[u8]) -> Verdict {
     Verdict::of(moment.is_some() || !shown.is_empty())
 }
 
-/// An input of `atoll load`, tab-separated or NDJSON: no record without a key, and none more than there are lines.
+/// Parses TSV or NDJSON input for `atoll load`. Every record must have a key, and each line yields
+/// at most one record.
 pub(super) fn load_lines(input: &[u8]) -> Verdict {
     let records = fuzzing::load_lines(input);
     assert!(records.len() <= 1 + input.iter().filter(|byte| **byte == b'\n').count());
@@ -106,7 +109,8 @@ pub(super) fn load_lines(input: &[u8]) -> Verdict {
     Verdict::of(records.iter().any(Option::is_some))
 }
 
-/// `regions.toml`: accepted, or refused with the file and a line of it.
+/// Checks that `regions.toml` is either accepted, or rejected with the file name and a valid line
+/// number.
 pub(super) fn regions_toml(input: &[u8]) -> Verdict {
     let Ok(text) = std::str::from_utf8(input) else {
         return Verdict::Refused;
@@ -127,7 +131,7 @@ pub(super) fn regions_toml(input: &[u8]) -> Verdict {
     }
 }
 
-/// The policy of a key or of a bucket: whatever it says, it gives nobody what takes an admin.
+/// Checks that no access key policy or bucket policy can grant admin-only permissions.
 pub(super) fn policy(input: &[u8]) -> Verdict {
     let Ok(text) = std::str::from_utf8(input) else {
         return Verdict::Refused;
@@ -155,7 +159,7 @@ pub(super) fn policy(input: &[u8]) -> Verdict {
     Verdict::of(of_bucket.is_some() || !grant.policies.is_empty())
 }
 
-/// The bytes of a session token, as they come out of its text.
+/// Round-trips the binary form of a session token.
 pub(super) fn session_token(input: &[u8]) -> Verdict {
     let regions = ["us-east", "eu-west"].map(|name| name.parse::<RegionId>().expect("a valid name"));
     let codec = TokenCodec::new("test".parse().expect("a valid name"), regions);

@@ -1,4 +1,4 @@
-//! How the audit logs of all nodes end.
+//! Endpoint that returns the last audit log line of every node.
 
 use axum::body::Body;
 use axum::http::Response;
@@ -9,10 +9,11 @@ use crate::api::problem::Problem;
 use crate::api::v1::data::errors;
 use crate::api::{Api, answer};
 
-/// How audit logs end.
+/// The heads of all nodes' audit logs.
 #[derive(Debug, Serialize, ToSchema)]
 pub(crate) struct AuditHeads {
-    /// The last line of each, as it was up to a minute ago. Each is JSON, which says of which node it is.
+    /// The last line of each node's audit log, up to one minute stale. Each line is JSON and
+    /// identifies its node.
     heads: Vec<String>,
 }
 

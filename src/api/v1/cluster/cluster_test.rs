@@ -1,4 +1,4 @@
-//! Tests of the cluster's surface over the surface.
+//! Tests of the `/v1/cluster` endpoints.
 
 use std::sync::Arc;
 use std::time::{Duration, UNIX_EPOCH};
@@ -294,7 +294,7 @@ async fn the_ledger_has_pages_and_a_filter() {
         server
             .remote_put("eu-west", key, ConflictPolicy::Lww, content("y"))
             .await;
-        // The oldest come first.
+        // Conflicts are listed oldest first.
         tokio::time::advance(Duration::from_millis(1)).await;
     }
     let page = server.json("GET /v1/cluster/conflicts?limit=2", "").await;

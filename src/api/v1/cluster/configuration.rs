@@ -1,4 +1,4 @@
-//! The configuration that this node runs with, and reading it again while it serves.
+//! Endpoints that inspect this node's configuration and reload it without a restart.
 
 use axum::body::Body;
 use axum::http::{Response, StatusCode};
@@ -14,13 +14,14 @@ use crate::ports::clock::time_text;
 /// The configuration of a node.
 #[derive(Debug, Serialize, ToSchema)]
 pub(crate) struct Configuration {
-    /// Names what is in the file that is in force: equal on nodes that run with the same.
+    /// Identifies the content of the active configuration file. Equal on nodes with the same
+    /// configuration.
     version: String,
-    /// Since when (RFC 3339).
+    /// Time at which this configuration took effect (RFC 3339).
     since: String,
-    /// The version that is being put into force; null when none is.
+    /// The version that is being applied, or null if no reload is in progress.
     next: Option<String>,
-    /// Why what was read last is not in force; null when it is.
+    /// The reason why the last reload was not applied, or null if it succeeded.
     error: Option<String>,
 }
 

@@ -1,4 +1,4 @@
-//! The ledger of losers: versions that conflict resolution did not keep visible, with their bytes.
+//! The conflict log endpoint. Lists the versions that lost conflict resolution, with their values.
 
 use axum::body::Body;
 use axum::http::Response;
@@ -17,23 +17,23 @@ use crate::model::ids::Namespace;
 use crate::model::limits;
 use crate::ports::clock::wall_time_text;
 
-/// A page of the ledger.
+/// A page of the conflict log.
 #[derive(Debug, Serialize, ToSchema)]
 pub(crate) struct Conflicts {
-    /// Oldest first.
+    /// Conflicts, oldest first.
     conflicts: Vec<Conflict>,
-    /// What to pass as `after` for the next page (opaque); null at the end.
+    /// Opaque cursor to pass as `after` for the next page. Null on the last page.
     next: Option<String>,
 }
 
-/// A version that lost.
+/// A version that lost conflict resolution.
 #[derive(Debug, Serialize, ToSchema)]
 struct Conflict {
-    /// Of the record.
+    /// The record's namespace.
     namespace: String,
     /// `register`, `map` or `object`.
     r#type: &'static str,
-    /// Of the record.
+    /// The record's key.
     key: String,
     /// The field of a map, or the version of an object; null for registers.
     field: Option<String>,
@@ -41,18 +41,20 @@ struct Conflict {
     winner: String,
     /// The version that lost.
     loser: String,
-    /// When this region decided (RFC 3339).
+    /// Time at which this region resolved the conflict (RFC 3339).
     #[schema(format = DateTime)]
     lost_at: String,
-    /// `concurrent_write`, `concurrent_delete`, `delete_overruled`, `concurrent_field`, `repaired` (the row had changed on its disk), or `overruled`: by a write that had
-    /// seen it and does not replace it, such as a forced change of a namespace.
+    /// `concurrent_write`, `concurrent_delete`, `delete_overruled`, `concurrent_field`, `repaired`
+    /// (the row was corrupted on disk), or `overruled` (hidden by a write that observed the version
+    /// without replacing it, such as a forced namespace change).
     reason: &'static str,
-    /// The bytes that lost, of an object what leads to them; null if a delete lost.
+    /// The losing value or, for an object, a reference to its data. Null if a delete lost.
     value_base64: Option<String>,
 }
 
 impl Conflict {
-    /// As an admin names it; none of what he must not hear of.
+    /// Converts a conflict, naming the namespace relative to the admin's tenant. Returns `None` if
+    /// the admin may not see the namespace.
     fn shown(view: ConflictView, admin: &Grant) -> Option<Self> {
         Some(Self {
             namespace: admin.name_of(&view.record.namespace)?.to_owned(),
@@ -75,7 +77,8 @@ pub(super) async fn get(api: &Api, http: &HttpRequest<'_>) -> Result<Response<Bo
     let namespace = match (given("namespace"), admin.tenant) {
         (None, tenant) => Ok(tenant.map(Namespace::all_of)),
         (Some(name), Some(_)) => admin.namespace(name).map(Some),
-        // Also the store's own: clients cannot write there, but what was lost there is theirs.
+        // Also accept system namespaces. Clients cannot write to them directly, but the losing
+        // versions there are client changes.
         (Some(name), None) => Namespace::from_stored(name).map(Some),
     };
     let namespace =

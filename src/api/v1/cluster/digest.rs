@@ -1,4 +1,4 @@
-//! The digest of the region: two regions with equal roots hold equal data.
+//! Region digest endpoint. Two regions with the same root hash hold the same data.
 
 use std::collections::BTreeMap;
 
@@ -21,15 +21,16 @@ use crate::wire::requests::PeerRequest;
 /// The digest of a region.
 #[derive(Debug, Serialize, ToSchema)]
 pub(crate) struct Digest {
-    /// Over all partitions, in hexadecimal: equal roots mean equal data.
+    /// Hex-encoded root hash over all partitions. Regions with the same root hold the same data.
     root: String,
-    /// By partition, in hexadecimal.
+    /// Hex-encoded digest of each partition.
     partitions: Vec<String>,
-    /// By partition: how many changes of each replica are applied. Under a region's name
-    /// stand those of its latest incarnation, under the name with `@` and a number those of earlier ones.
+    /// Version vector of each partition: the number of changes applied from each replica. A
+    /// region's latest incarnation is keyed by the region name, and earlier ones by the name
+    /// followed by `@` and the incarnation number.
     #[schema(example = json!([{"us-east": 12}]))]
     vector: Vec<BTreeMap<String, u64>>,
-    /// All regions of the cluster: data are equal when the digests of all of them are.
+    /// All regions in the cluster. The cluster has converged when their digests match.
     #[schema(example = json!(["ap-south", "eu-west", "us-east"]))]
     regions: Vec<String>,
 }
@@ -54,7 +55,7 @@ fn entries(vector: &VersionVector) -> BTreeMap<String, u64> {
     let mut entries = BTreeMap::new();
     let mut dots = vector.iter().peekable();
     while let Some(dot) = dots.next() {
-        // Replicas are in the order of region, then incarnation.
+        // Replicas are sorted by region, then by incarnation.
         let is_latest = dots
             .peek()
             .is_none_or(|next| next.replica.region != dot.replica.region);
@@ -68,7 +69,7 @@ fn entries(vector: &VersionVector) -> BTreeMap<String, u64> {
     entries
 }
 
-/// Of this region, or of another one, which is asked.
+/// Returns the digest of the local region, or of the region selected by `?region=`.
 pub(super) async fn get(api: &Api, http: &HttpRequest<'_>) -> Result<Response<Body>, Problem> {
     let (region, digest) = match elsewhere::ask(api, http, &PeerRequest::Digest).await? {
         Some(answered) => answered,

@@ -1,5 +1,7 @@
-//! Questions to other regions: `?region=` of status and digest. Whoever reaches one node sees the whole cluster so, also where
-//! the addresses of the other regions mean nothing, as behind a tunnel or outside the networks of containers.
+//! Forwards status and digest requests to the region selected by `?region=`.
+//!
+//! This lets an operator inspect the whole cluster through one node, even if the other regions are
+//! not directly reachable, for example through a tunnel or from outside a container network.
 
 use serde::de::DeserializeOwned;
 
@@ -12,10 +14,11 @@ use crate::coordinator::Way;
 use crate::model::ids::RegionId;
 use crate::wire::requests::PeerRequest;
 
-/// The region that the query names, and what it answers; none if that is this one, or none is named.
+/// Sends `request` to the region selected by `?region=` and returns the region and its response.
+/// Returns `None` if the parameter is absent or selects the local region.
 ///
 /// # Errors
-/// 404 for a region that the cluster does not have, 503 where it cannot be reached, 504 where it does not answer in time.
+/// Returns 404 for an unknown region, 503 if the region is unreachable, and 504 on timeout.
 pub(super) async fn ask<T: DeserializeOwned>(
     api: &Api,
     http: &HttpRequest<'_>,

@@ -1,4 +1,4 @@
-//! The keys of clients. A secret is told once, by whatever has made it.
+//! Access key endpoints. A secret is returned only once, by the request that generates it.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -25,56 +25,58 @@ use crate::model::policy::Policy;
 use crate::model::rate_limit::RateLimit;
 use crate::ports::clock::wall_time_text;
 
-/// The keys of a cluster.
+/// The access keys of a cluster.
 #[derive(Debug, Serialize, ToSchema)]
 pub(crate) struct AccessKeys {
-    /// In the order of their names.
+    /// The keys, sorted by ID.
     keys: Vec<AccessKey>,
 }
 
-/// A key, without its secrets.
+/// An access key, without its secrets.
 #[derive(Debug, Serialize, ToSchema)]
 struct AccessKey {
-    /// Its own name, which is no secret.
+    /// Access key ID, which is not secret.
     id: String,
-    /// What people call it.
+    /// Human-readable name.
     name: String,
     /// `reader`, `writer` or `admin`.
     role: &'static str,
-    /// Whose it is; null for the cluster itself, and where whoever asks is of the same tenant.
+    /// The tenant that owns the key. Null for cluster-level keys, or if the caller belongs to the
+    /// same tenant.
     tenant: Option<String>,
-    /// The only namespaces that it is for; null for all.
+    /// Namespaces the key is restricted to; null if unrestricted.
     namespaces: Option<Vec<String>>,
-    /// How many requests it may make in each second; null for as many as it likes.
+    /// Maximum number of requests per second; null if unlimited.
     rate: Option<u32>,
-    /// How many of them at once; null as `rate`.
+    /// Maximum number of requests in a burst; null if unlimited.
     burst: Option<u32>,
-    /// Its policy; absent where it has none. All must allow what it does, where regions have given it several at the same time.
+    /// Policies attached to the key; omitted if there are none. If regions set different policies
+    /// concurrently, a request must be allowed by every policy.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     #[schema(value_type = Vec<serde_json::Value>)]
     policies: Vec<Box<RawValue>>,
-    /// It has ended for good.
+    /// Whether the key has been permanently revoked.
     revoked: bool,
-    /// Counts its changes.
+    /// Revision number, incremented on each change to the key.
     revision: u64,
-    /// When the secret before the last one ends (RFC 3339); null where there is none.
+    /// Expiry time of the previous secret (RFC 3339); null if no previous secret is still valid.
     rotated_until: Option<String>,
-    /// Regions of which it is not known that they go by this.
+    /// Regions that have not confirmed this revision.
     unconfirmed: Vec<UnconfirmedRegion>,
 }
 
-/// A region that may still go by what a key was before.
+/// A region that may still be using an earlier revision of an access key.
 #[derive(Debug, Serialize, ToSchema)]
 struct UnconfirmedRegion {
-    /// Its name.
+    /// Region name.
     region: String,
-    /// Whether it is heard, and so will in a moment.
+    /// Whether the region is reachable, in which case it should confirm shortly.
     reached: bool,
-    /// It has another `auth.key`, and so may never know the key.
+    /// Whether the region has a different `auth.key` and therefore may never accept the access key.
     other_auth_key: bool,
 }
 
-/// A key as an admin sees it.
+/// Converts an access key to its API representation, with names relative to `admin`'s tenant.
 fn shown(view: AccessKeyView, admin: &Grant, now: WallTime) -> AccessKey {
     let (key, unconfirmed) = (view.key, view.unconfirmed.into_iter());
     let ends = key.secrets.iter().filter_map(|secret| secret.until);
@@ -107,17 +109,19 @@ fn shown(view: AccessKeyView, admin: &Grant, now: WallTime) -> AccessKey {
     }
 }
 
-/// What the body of a request says of a key.
+/// Request body for creating an access key or setting its policy.
 #[derive(Default, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields, default)]
 pub(crate) struct KeyPolicy<'a> {
-    /// What it may do of what its role allows: a policy in the language of AWS, without `Principal`. Null: all of it.
+    /// An AWS-style policy without `Principal` that further restricts the key's role. Null grants
+    /// the role's full permissions.
     #[serde(borrow, deserialize_with = "given")]
     #[schema(value_type = Option<serde_json::Value>)]
     policy: Option<Option<&'a RawValue>>,
 }
 
-/// The policy in a body; none where it says nothing of one.
+/// Parses the policy in a request body. Returns `None` if it is absent and `Some(None)` if it is
+/// null.
 fn policy_in(body: &[u8]) -> Result<Option<Option<Policy>>, Problem> {
     if body.is_empty() {
         return Ok(None);
@@ -128,14 +132,15 @@ fn policy_in(body: &[u8]) -> Result<Option<Option<Policy>>, Problem> {
     policy.map_err(|error| Problem::invalid(format!("in the body, policy: {error}")))
 }
 
-/// A key that was made or changed.
+/// The result of creating or updating an access key.
 #[derive(Serialize, ToSchema)]
 pub(crate) struct ChangedKey {
-    /// The key.
+    /// Access key ID.
     id: String,
-    /// Counts its changes.
+    /// Revision number, incremented on each change to the key.
     revision: u64,
-    /// Its new secret, where it has one; nobody can show it again, and no log does. Requests show both: `Authorization: Bearer ID.SECRET`.
+    /// The new secret, if one was generated. It is never logged and cannot be retrieved again.
+    /// Authenticate with `Authorization: Bearer ID.SECRET`.
     #[serde(skip_serializing_if = "Option::is_none")]
     secret: Option<String>,
 }
@@ -149,7 +154,7 @@ fn changed(api: &Api, status: StatusCode, key: ChangedAccessKey) -> Response<Bod
     let mut response = answer::json_with_status(status, &changed);
     let session = data::token_header(api, &key.session);
     response.headers_mut().insert(&ATOLL_SESSION, session);
-    // The audit log names it.
+    // Make the key ID available to the audit log.
     response.extensions_mut().insert(key.id);
     response
 }
@@ -157,7 +162,8 @@ fn changed(api: &Api, status: StatusCode, key: ChangedAccessKey) -> Response<Bod
 pub(super) async fn list(api: &Api, http: &HttpRequest<'_>) -> Result<Response<Body>, Problem> {
     let admin = &http.caller.grant;
     let seen = headers::sessions(api, http.headers)?;
-    // Operators are answered however much there is to do. Of tenants there are many, and each may have megabytes of policies.
+    // Operators bypass admission control so that they are served under any load. Tenants do not,
+    // since there can be many tenants, each with megabytes of policies.
     let admission = admin
         .tenant
         .map(|_| api.region.admit(0, http.caller.usage.as_ref()));
@@ -176,7 +182,7 @@ pub(super) async fn list(api: &Api, http: &HttpRequest<'_>) -> Result<Response<B
 pub(super) async fn create(api: &Api, http: &HttpRequest<'_>) -> Result<Response<Body>, Problem> {
     let name = http.query.text("name").unwrap_or_default();
     let is_empty = name.trim().is_empty();
-    // `>`: exactly the limit is allowed.
+    // The limit is inclusive.
     if is_empty || name.len() > limits::ACCESS_KEY_NAME_BYTES_MAX || name.contains(char::is_control) {
         return Err(Problem::invalid(format!(
             "the query parameter \"name\" is {name:?}: use 1 to {} bytes of text that identifies \
@@ -215,7 +221,7 @@ pub(super) async fn create(api: &Api, http: &HttpRequest<'_>) -> Result<Response
     Ok(changed(api, StatusCode::CREATED, made))
 }
 
-/// Whose a new key is.
+/// Returns the tenant that will own a new key, or `None` for a cluster-level key.
 fn tenant(http: &HttpRequest<'_>) -> Result<Option<Tenant>, Problem> {
     let own = http.caller.grant.tenant;
     let Some(name) = http.query.text("tenant") else {
@@ -232,13 +238,13 @@ fn tenant(http: &HttpRequest<'_>) -> Result<Option<Tenant>, Problem> {
     Ok(Some(tenant))
 }
 
-/// The namespaces that the holder of a key will mean by these names.
+/// Resolves comma-separated namespace names relative to the tenant of `grant`.
 fn namespaces(grant: &Grant, names: &str) -> Result<BTreeSet<Namespace>, Problem> {
     let namespaces = names.split(',').map(|name| grant.namespace(name));
     let namespaces: Result<BTreeSet<Namespace>, _> = namespaces.collect();
     let namespaces = namespaces
         .map_err(|error| Problem::invalid(format!("in the query parameter \"namespaces\": {error}")))?;
-    // `>`: exactly the limit is allowed.
+    // The limit is inclusive.
     if namespaces.len() > limits::ACCESS_KEY_NAMESPACES_MAX {
         return Err(Problem::invalid(format!(
             "the query parameter \"namespaces\" has {} names, more than the limit of {}",
@@ -249,12 +255,12 @@ fn namespaces(grant: &Grant, names: &str) -> Result<BTreeSet<Namespace>, Problem
     Ok(namespaces)
 }
 
-/// The limit that is asked for; none without a rate.
+/// Parses the `rate` and `burst` query parameters. Returns `None` if no rate is set.
 fn limit_in(query: &Query) -> Result<Option<RateLimit>, Problem> {
     let number = |name: &str| -> Result<u32, Problem> {
         let given = query.number(name)?.unwrap_or_default();
         let number = u32::try_from(given).ok();
-        // `<=`: exactly the limit is allowed.
+        // The limit is inclusive.
         let number = number.filter(|number| *number <= limits::REQUEST_RATE_MAX);
         number.ok_or_else(|| {
             let most = limits::REQUEST_RATE_MAX;
@@ -306,7 +312,7 @@ pub(super) async fn rotate(api: &Api, http: &HttpRequest<'_>) -> Result<Response
             given.unwrap_or(limits::KEY_OVERLAP_SECONDS_DEFAULT)
         }
     };
-    // `>`: exactly the limit is allowed.
+    // The limit is inclusive.
     if overlap > limits::KEY_OVERLAP_SECONDS_MAX {
         return Err(Problem::invalid(format!(
             "the query parameter \"overlap_seconds\" is {overlap}: use at most {}",
@@ -325,11 +331,11 @@ pub(super) async fn revoke(api: &Api, http: &HttpRequest<'_>) -> Result<Response
     Ok(changed(api, StatusCode::OK, revoked))
 }
 
-/// The key in the path.
+/// Parses the access key ID in the request path.
 fn id(http: &HttpRequest<'_>) -> Result<AccessKeyId, Problem> {
     let text = path::decoded("key", http.names[0])?;
     AccessKeyId::parse(&text).ok_or_else(|| {
-        // It may be a secret that was pasted to the wrong place.
+        // Do not echo the input, which may be a secret pasted by mistake.
         Problem::invalid("in the path: invalid access key ID: expected 20 lowercase hexadecimal digits")
     })
 }

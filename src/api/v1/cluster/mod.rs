@@ -1,5 +1,7 @@
-//! The cluster as this node sees it, for operators: state, digest, links; and for the admins of tenants, too, what each has for itself: the
-//! keys of clients, the ledger of losers (`/v1/cluster`).
+//! Cluster administration endpoints (`/v1/cluster`).
+//!
+//! Operators can inspect status and digests and control links. Tenant admins can manage their own
+//! tenant's access keys and read its conflict log.
 
 mod audit;
 mod configuration;
@@ -265,7 +267,7 @@ const REGION: &[Parameter] = &[Text(
     "The region to query. Defaults to this node's region",
 )];
 
-/// A policy, with some room around it.
+/// Maximum body size of an access key request: a policy plus the enclosing JSON.
 const KEY_BODY_BYTES_MAX: usize = limits::POLICY_BYTES_MAX + 1024;
 
 const RATE: Parameter = Number(
@@ -277,7 +279,7 @@ const BURST: Parameter = Number(
     "Maximum number of requests in a burst. Defaults to `rate`",
 );
 
-/// Stops the link to the region in the path, or goes on with it.
+/// Pauses or resumes the link to the region in the request path.
 async fn set_paused(api: &Api, http: &HttpRequest<'_>, is_paused: bool) -> Result<Response<Body>, Problem> {
     let peer = path::region(http.names[0])?;
     let paused = api.region.set_paused(&peer, is_paused).await;

@@ -1,4 +1,4 @@
-//! The nodes of this region: adding, draining and removing them while it serves.
+//! Endpoints for listing, adding, draining and removing nodes while the region stays online.
 
 use axum::body::Body;
 use axum::http::Response;
@@ -15,35 +15,37 @@ use crate::model::agreement::NodeChange;
 /// The nodes of a region.
 #[derive(Debug, Serialize, ToSchema)]
 pub(crate) struct Nodes {
-    /// The region.
+    /// Region name.
     region: String,
-    /// How many nodes are to vote for each partition.
+    /// Target number of voters per partition.
     replication_factor: usize,
-    /// Partitions of the cluster.
+    /// Number of partitions in the cluster.
     partitions: u16,
-    /// Partitions whose members are as they should be, as far as this node knows: when these are all, a change is finished.
+    /// Number of partitions that have reached their target membership, as seen by this node. A
+    /// membership change is complete when this equals `partitions`.
     settled: u16,
-    /// In the order of their names.
+    /// The nodes, sorted by name.
     nodes: Vec<RegionNode>,
 }
 
 /// A node of a region.
 #[derive(Debug, Serialize, ToSchema)]
 struct RegionNode {
-    /// Its name.
+    /// Node name.
     node: String,
-    /// `active`, `drained` (it leads nothing), `leaving` (it is being removed) or `not_added` (regions.toml has it, and
-    /// the region does not).
+    /// `active`, `drained` (leads no partitions), `leaving` (being removed) or `not_added` (listed
+    /// in regions.toml but not a member of the region).
     state: &'static str,
-    /// In which life its data folder is a member; null of those that are none.
+    /// The incarnation of the node's data directory that holds the membership; null for
+    /// non-members.
     incarnation: Option<u32>,
-    /// Whether the node that answers hears it.
+    /// Whether the node is reachable from the responding node.
     reached: bool,
-    /// Partitions that it has, or is getting.
+    /// Number of partition replicas the node holds or is receiving.
     copies: u16,
-    /// Partitions in which it votes.
+    /// Number of partitions in which the node is a voter.
     votes: u16,
-    /// Partitions that it leads.
+    /// Number of partitions the node leads.
     leads: u16,
 }
 
@@ -82,7 +84,7 @@ pub(super) async fn remove(api: &Api, http: &HttpRequest<'_>) -> Result<Response
     change(api, http, NodeChange::Remove { fewer_copies }).await
 }
 
-/// Makes a change to the node in the path.
+/// Applies a membership change to the node in the request path.
 pub(super) async fn change(
     api: &Api,
     http: &HttpRequest<'_>,

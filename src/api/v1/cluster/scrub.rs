@@ -1,4 +1,4 @@
-//! How far this node is with reading all its rows again, and doing it at once.
+//! Endpoints for reporting scrub progress and starting a scrub on demand.
 
 use std::collections::BTreeMap;
 
@@ -15,60 +15,64 @@ use crate::model::ids::PartitionId;
 use crate::model::repair::ScrubProgress;
 use crate::ports::clock::wall_time_text;
 
-/// The scrub of a node: it reads all its rows again and again, repairs those that have changed without being written, and compares them with
-/// those of other nodes and regions.
+/// Scrub progress of a node. The scrub periodically reads every row, repairs silent corruption, and
+/// compares the rows with other nodes and regions.
 #[derive(Debug, Serialize, ToSchema)]
 pub(crate) struct Scrub {
-    /// This region.
+    /// Region name.
     region: String,
-    /// This node.
+    /// Node name.
     node: String,
-    /// When all rows had been read last (RFC 3339); null when they were not yet since the node was started.
+    /// Completion time of the last full pass (RFC 3339); null if no pass has completed since the
+    /// node started.
     ended: Option<String>,
-    /// Somebody waits: partitions are read one after the other, without pauses.
+    /// Whether an on-demand scrub is in progress, reading partitions back to back without
+    /// throttling.
     is_hurried: bool,
-    /// Rows that were read since the node was started.
+    /// Number of rows read since the node started.
     rows: u64,
-    /// Groups of some rows (leaves of the digest) that were repaired since then.
+    /// Number of digest leaves (small groups of rows) repaired since the node started.
     repaired: u64,
-    /// Partitions with rows that are damaged still.
+    /// Partitions that still contain corrupt rows.
     damaged: Vec<Damaged>,
-    /// Partitions that could not be read to their end the last time. They are tried again soon.
+    /// Partitions whose last scan failed. They are retried shortly.
     unread: Vec<Unread>,
-    /// Partitions with rows that other regions have differently, where no majority tells who is right.
+    /// Partitions with rows that differ between regions, with no majority to determine the correct
+    /// version.
     undecided: Vec<Undecided>,
-    /// Partitions of which this node has other rows than the one that leads them in its region.
+    /// Partitions in which this node's rows differ from the leader's.
     differing_from_leader: Vec<u16>,
-    /// For other nodes of the region, the partitions that could not be compared with theirs the last time: they were away, or far behind or ahead.
+    /// For each other node in the region, the partitions that the last pass could not compare
+    /// because that node was unreachable, or too far behind or ahead.
     nodes_not_compared: BTreeMap<String, Vec<u16>>,
-    /// The same for other regions, of the partitions that this node leads.
+    /// For each other region, the partitions led by this node that the last pass could not compare.
     regions_not_compared: BTreeMap<String, Vec<u16>>,
 }
 
-/// A partition with damaged rows.
+/// A partition with corrupt rows.
 #[derive(Debug, Serialize, ToSchema)]
 struct Damaged {
-    /// Which.
+    /// Partition ID.
     partition: u16,
-    /// In how many leaves of its digest.
+    /// Number of digest leaves that contain corrupt rows.
     leaves: usize,
 }
 
 /// A partition that could not be read.
 #[derive(Debug, Serialize, ToSchema)]
 struct Unread {
-    /// Which.
+    /// Partition ID.
     partition: u16,
-    /// Why.
+    /// The error that stopped the scan.
     error: String,
 }
 
 /// A partition with rows that differ between regions.
 #[derive(Debug, Serialize, ToSchema)]
 struct Undecided {
-    /// Which.
+    /// Partition ID.
     partition: u16,
-    /// How many.
+    /// Number of differing rows.
     rows: usize,
 }
 

@@ -1,4 +1,4 @@
-//! The state of this node and its links.
+//! Status endpoint for a node and its links.
 
 use axum::body::Body;
 use axum::http::Response;
@@ -15,112 +15,118 @@ use crate::ports::clock::time_text;
 use crate::ports::link::TrustedAuthority;
 use crate::wire::requests::PeerRequest;
 
-/// The state of a node and its links.
+/// The status of a node and its links.
 #[derive(Debug, Serialize, ToSchema)]
 pub(crate) struct Status {
-    /// The cluster.
+    /// Cluster name.
     cluster: String,
-    /// This region.
+    /// Region name.
     region: String,
-    /// How often the region was created, restored or re-admitted.
+    /// Incarnation number, which increases when the region is created, restored or readmitted.
     incarnation: u32,
-    /// This node.
+    /// Node name.
     node: String,
-    /// Its software version.
+    /// Software version of the node.
     version: String,
     /// `healthy`, `degraded`, `unhealthy` or `recovering`.
     state: &'static str,
-    /// For how long it has been so.
+    /// Time spent in the current state, in milliseconds.
     state_for_ms: u64,
-    /// Why it is not healthy.
+    /// Reasons why the state is not `healthy`.
     reasons: Vec<String>,
-    /// Partitions of the cluster.
+    /// Number of partitions in the cluster.
     partitions: u16,
-    /// Bytes that the partition logs hold.
+    /// Total size of the partition logs, in bytes.
     log_bytes: u64,
-    /// About how many chunks of objects it lacks that its rows need; it gets them from other nodes.
+    /// Approximate number of object chunks that local rows reference but that have yet to be
+    /// fetched from other nodes.
     missing_chunks: u64,
-    /// About how many bytes these have.
+    /// Approximate size of the missing chunks, in bytes.
     missing_bytes: u64,
-    /// Until when others take this node's certificate (RFC 3339).
+    /// Time at which peers stop accepting this node's certificate (RFC 3339).
     certificate_expires: String,
-    /// Why the files of certificates are not in use as they are now; null when they are.
+    /// The error that prevents use of the current certificate files; null if they are in use.
     certificate_error: Option<String>,
-    /// The authorities whose certificates this node takes.
+    /// Certificate authorities that this node trusts.
     authorities: Vec<Authority>,
-    /// The nodes of this region, as this one sees them.
+    /// The nodes in this region, as seen by this node.
     nodes: Vec<Node>,
-    /// The partitions that no node of this region leads; empty when all is well.
+    /// Partitions that have no leader in this region; normally empty.
     leaderless: Vec<Leaderless>,
     /// The other regions.
     peers: Vec<Peer>,
 }
 
-/// An authority whose certificates this node takes.
+/// A certificate authority (CA) that this node trusts.
 #[derive(Debug, Serialize, ToSchema)]
 struct Authority {
-    /// The first 16 digits of its certificate's SHA-256 fingerprint.
+    /// The first 16 hex digits of the CA certificate's SHA-256 fingerprint.
     authority: String,
-    /// When it expires, and every certificate of it (RFC 3339).
+    /// Expiry time of the CA, which also invalidates every certificate it issued (RFC 3339).
     expires: String,
-    /// Whether it has issued this node's certificate.
+    /// Whether the CA issued this node's certificate.
     issued_own: bool,
-    /// Connections whose other side has shown a certificate of it. With 0 on all nodes the cluster can do without it.
+    /// Number of connections whose peer presented a certificate from this CA. The CA can be removed
+    /// once this is 0 on all nodes.
     connections: usize,
 }
 
-/// A node of this region, as the one that answers sees it.
+/// A node in this region, as seen by the responding node.
 #[derive(Debug, Serialize, ToSchema)]
 struct Node {
-    /// The node.
+    /// Node name.
     node: String,
-    /// `up`, `suspected` (not heard for so long that others lead what it has led) or `unknown` (not heard yet since the node that
-    /// answers was started).
+    /// `up`, `suspected` (unreachable long enough for its partitions to fail over) or `unknown` (no
+    /// contact since the responding node started).
     state: &'static str,
-    /// How long it was not heard; 0 of the node that answers, null if it never was.
+    /// Milliseconds since the last contact; 0 for the responding node, null if there has been no
+    /// contact.
     silent_ms: Option<u64>,
-    /// The partitions that it leads.
+    /// Number of partitions the node leads.
     partitions_led: usize,
-    /// Round-trip time; null of the node that answers, and while it is not connected to it.
+    /// Round-trip time in milliseconds; null for the responding node and for disconnected nodes.
     rtt_ms: Option<f64>,
-    /// Why it is not connected to it.
+    /// The reason the node is disconnected.
     last_error: Option<String>,
 }
 
-/// Partitions that no node of this region leads, for one reason.
+/// A group of partitions that have no leader in this region for the same reason.
 #[derive(Debug, Serialize, ToSchema)]
 struct Leaderless {
-    /// Why.
+    /// The reason there is no leader.
     reason: String,
-    /// Which.
+    /// Partition IDs.
     partitions: Vec<u16>,
 }
 
-/// A peer region, as seen from here.
+/// A peer region, as seen by this node.
 #[derive(Debug, Serialize, ToSchema)]
 struct Peer {
-    /// The peer.
+    /// Region name.
     region: String,
-    /// `healthy`, `degraded`, `unhealthy` or `recovering`, as far as this region can tell.
+    /// `healthy`, `degraded`, `unhealthy` or `recovering`, as observed by this region.
     state: &'static str,
-    /// `up`, `down`, `paused`, `quarantined` (its clock is ahead) or `resync` (it needs more than the log still has).
+    /// `up`, `down`, `paused`, `quarantined` (the peer's clock is ahead) or `resync` (required log
+    /// entries have been truncated).
     link: &'static str,
     /// Round-trip time; null while there is no connection.
     rtt_ms: Option<f64>,
-    /// How far this region's view of the peer is behind; 0 when idle and caught up.
+    /// Replication lag behind the peer, in milliseconds; 0 when idle and caught up.
     lag_ms: u64,
-    /// Changes of the peer that it told of and this region has not applied.
+    /// Number of changes the peer has announced that this region has not applied.
     behind_changes: u64,
-    /// How long until these are applied, at the pace of the last seconds; null when nothing is missing or it does not
-    /// become less.
+    /// Estimated milliseconds to catch up at the recent rate; null if this region is caught up or
+    /// the gap is not shrinking.
     catch_up_ms: Option<u64>,
-    /// Changes of this region that the peer has not acknowledged.
+    /// Number of local changes that the peer has not acknowledged.
     backlog_changes: u64,
-    /// How improbable the peer's silence is: 10^-phi. Over `peer_phi` it counts as silent; null while it was never heard.
+    /// Failure detector suspicion level: the current gap between heartbeats has a probability of
+    /// 10^-phi. Above `peer_phi`, the peer is considered unreachable. Null before the first
+    /// contact.
     phi: Option<f64>,
-    /// When the peer's certificate expires (RFC 3339); null while it was not seen.
+    /// Expiry time of the peer's certificate (RFC 3339); null until the peer has presented one.
     certificate_expires: Option<String>,
-    /// The last thing that went wrong on the link.
+    /// The most recent error on the link.
     last_error: Option<String>,
 }
 
@@ -206,7 +212,7 @@ impl From<PeerView> for Peer {
     }
 }
 
-/// Of this node, or of another one, which is asked.
+/// Returns the status of this node, or of a node in the region selected by `?region=`.
 pub(super) async fn get(api: &Api, http: &HttpRequest<'_>) -> Result<Response<Body>, Problem> {
     let (region, status) = match elsewhere::ask(api, http, &PeerRequest::Status).await? {
         Some(answered) => answered,

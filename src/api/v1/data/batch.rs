@@ -1,7 +1,7 @@
-//! Batches: several writes to keys of one group, all or none, which no reader of any region sees half of.
+//! Atomic batches of writes to keys in one group. No reader in any region observes a partial batch.
 //!
-//! All of a body is checked before anything is begun, and what is wrong is told with the operation's place. What all operations have is
-//! read here, and what is special about a type in its file.
+//! The whole body is validated before execution, and errors report the index of the offending
+//! operation. This module parses the common fields. Each record type's module parses the rest.
 
 use axum::body::Body;
 use axum::http::Response;
@@ -40,78 +40,83 @@ pub(super) const ENDPOINTS: &[Endpoint] = &[Endpoint::new(
 )
 .answers(200, "The result of each operation", json::<BatchAnswer>())];
 
-/// Writes that are made all or not at all: at most 1000 changes, 4 MiB, keys of one group.
+/// An atomic batch of writes to keys in one group, limited to 1000 changes and 4 MiB.
 #[derive(Debug, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 struct BatchRequest<'a> {
-    /// In the order in which they are made; each sees what those before it have done.
+    /// The operations, in execution order. Each sees the effects of earlier operations.
     #[serde(borrow)]
     #[schema(value_type = Vec<BatchOperation>)]
     operations: Vec<&'a RawValue>,
 }
 
-/// One operation of a batch. Beside these fields it has those that the body of a request of its own has. A register that is put has
-/// `value` as text or `value_base64`, and may have `content_type` and `ttl_seconds`.
+/// One operation in a batch. It also accepts the body fields of the equivalent standalone request.
+/// A register `put` takes `value` (text) or `value_base64`, and optionally `content_type` and
+/// `ttl_seconds`.
 #[derive(Deserialize, ToSchema)]
 struct BatchOperation {
     /// The type of the record.
     #[schema(example = "counter")]
     r#type: String,
-    /// What is done: `put` or `delete` of a register, `add` or `delete` of a counter, `update` of a set or map, and so on.
+    /// The operation: `put` or `delete` for a register, `add` or `delete` for a counter, `update`
+    /// for a set or map, and so on.
     #[schema(example = "add")]
     op: String,
-    /// The key. All keys of a batch have the same `{tag}`.
+    /// The record key. All keys in a batch must have the same `{tag}`.
     #[schema(example = "{user42}:visits")]
     key: String,
-    /// As the header `If-Match`, of what has an entity tag, such as the one member or field that the operation names.
+    /// Equivalent to the `If-Match` header. For a set or map, the operation must target exactly one
+    /// member or field.
     if_match: Option<String>,
-    /// As the header `If-None-Match`, of the same.
+    /// Equivalent to the `If-None-Match` header, with the same restrictions as `if_match`.
     #[schema(example = "*")]
     if_none_match: Option<String>,
-    /// Register: what the client has read, as the header `Atoll-Context`. The `version` of a result can be given, too.
+    /// For registers, the causal context from a previous read, as in the `Atoll-Context` header.
+    /// The `version` of a result is also accepted.
     context: Option<String>,
 }
 
 /// The fields of [`BatchOperation`].
 const SHARED: [&str; 6] = ["type", "op", "key", "if_match", "if_none_match", "context"];
 
-/// What a batch did.
+/// The response to a batch.
 #[derive(Debug, Serialize, ToSchema)]
 struct BatchAnswer {
-    /// What each operation did, in their order.
+    /// The result of each operation, in request order.
     results: Vec<OperationResult>,
 }
 
-/// What one operation of a batch did: what the single call answers, and its version.
+/// The result of one batch operation: the standalone request's response fields, plus the version.
 #[derive(Debug, Serialize, ToSchema)]
 struct OperationResult {
-    /// The version of its last change; null if there was nothing to change.
+    /// Version of the operation's last change; null if there was nothing to change.
     version: Option<String>,
-    /// Its entity tag with quotes; not where there are siblings beside it that the client has not read, and of members or fields only if
-    /// one is named, and there now.
+    /// The quoted entity tag. Omitted if the register has siblings that the client has not read.
+    /// For sets and maps, present only if the operation targets a single member or field that
+    /// exists afterwards.
     #[serde(skip_serializing_if = "Option::is_none")]
     etag: Option<String>,
     #[serde(flatten)]
     effect: OperationEffect,
 }
 
-/// What an operation did, where there is more to say than that.
+/// Type-specific results of an operation.
 #[derive(Debug, Default, Serialize, ToSchema)]
 pub(super) struct OperationEffect {
-    /// Counter, add: the value right after it, in this region; it may have more than 64 bits.
+    /// For a counter `add`, the resulting value in this region. May exceed 64 bits.
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schema(value_type = Option<i64>)]
     value: Option<i128>,
-    /// The value as text, beyond ±(2^53 - 1), where many readers of JSON would round the number.
+    /// The value as a string. Present beyond ±(2^53 - 1), where many JSON parsers lose precision.
     #[serde(skip_serializing_if = "Option::is_none")]
     value_text: Option<String>,
-    /// Set: members that were not there before.
+    /// For sets, the number of new members.
     #[serde(skip_serializing_if = "Option::is_none")]
     added: Option<usize>,
-    /// Map: fields that were set.
+    /// For maps, the number of fields set.
     #[serde(skip_serializing_if = "Option::is_none")]
     set: Option<usize>,
-    /// Set and map: members or fields that were there before and were removed.
+    /// For sets and maps, the number of existing members or fields removed.
     #[serde(skip_serializing_if = "Option::is_none")]
     removed: Option<usize>,
 }
@@ -135,7 +140,7 @@ impl OperationEffect {
     }
 }
 
-/// What each operation of a batch did.
+/// Builds the response to a successful batch.
 pub(super) fn answered(transaction: &Transaction, answers: &[Applied]) -> Response<Body> {
     let results = transaction.writes.iter().zip(answers);
     let results = results.map(|(write, answer)| OperationResult {
@@ -148,10 +153,10 @@ pub(super) fn answered(transaction: &Transaction, answers: &[Applied]) -> Respon
     })
 }
 
-/// The writes of a batch, checked as far as they can be without looking at data.
+/// Parses the writes in a batch and runs the checks that do not depend on stored data.
 ///
 /// # Errors
-/// 400 that names the operation, and what would be right; 413 for values over their limit.
+/// Returns 400 with the index of an invalid operation, or 413 if a value is too large.
 pub(super) fn writes(
     namespace: &Namespace,
     http: &HttpRequest<'_>,
@@ -223,7 +228,7 @@ fn write(
     Ok(write)
 }
 
-/// What batches can do.
+/// Returns the operations supported in batches.
 fn operations() -> impl Iterator<Item = (RecordType, &'static str, Make)> {
     let endpoints = data::ENDPOINTS.iter().copied().flatten();
     endpoints.filter_map(|endpoint| match endpoint.handler {
@@ -244,10 +249,10 @@ fn unknown(name: &str, op: &str) -> Problem {
     })
 }
 
-/// What only some operations have.
+/// Deserializes the type-specific fields of a batch operation.
 ///
 /// # Errors
-/// 400.
+/// Returns 400 if the fields do not match `T`.
 pub(super) fn own_fields<'a, T: Deserialize<'a>>(entry: &'a RawValue) -> Result<T, Problem> {
     let all: JsonFields<'a> = parsed(entry, serde_json::from_str(entry.get()))?;
     let own = all.fields().iter();
@@ -262,7 +267,7 @@ fn parsed<T>(entry: &RawValue, parsed: Result<T, serde_json::Error>) -> Result<T
         return Err(Problem::invalid("the operation must be an object, not an array"));
     }
     parsed.map_err(|error| {
-        // Its line and column count from the beginning of the operation, which nobody sees.
+        // Strip the line and column, which are relative to the operation rather than the body.
         let said = error.to_string();
         let said = said.split(" at line ").next().unwrap_or_default();
         Problem::invalid(format!("unexpected JSON: {said}"))

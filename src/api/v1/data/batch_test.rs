@@ -1,4 +1,4 @@
-//! Batches over a real node: all or nothing, what each operation is told, and every way in which a body can be wrong.
+//! Tests of batches on a real node: atomicity, per-operation results and invalid bodies.
 
 use std::fmt::Display;
 
@@ -130,7 +130,7 @@ async fn keys_of_several_groups_are_refused_with_the_groups() {
     server.body(BATCH, together.to_string()).await.expect(200);
 }
 
-/// Operation and type, fields of its own, and what is said of it.
+/// Invalid operations: the operation and type, additional JSON fields, and the expected error text.
 const WRONG: [(&str, &str, &str); 22] = [
     ("incr counter", r#","add":1"#, "for a counter, use add or delete"),
     ("put set", "", "for a set, use update"),

@@ -1,4 +1,4 @@
-//! Counters: numbers that all regions add to, none of whose additions is lost.
+//! Counter endpoints. Every region can add to a counter, and concurrent additions are never lost.
 
 use axum::body::Body;
 use axum::http::Response;
@@ -49,11 +49,11 @@ pub(super) const ENDPOINTS: &[Endpoint] = &[
     Endpoint::keys("/v1/data/{namespace}/counters", Counter),
 ];
 
-/// An addition.
+/// An addition to a counter.
 #[derive(Debug, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 struct Addition {
-    /// How much; negative subtracts.
+    /// Amount to add. Use a negative value to subtract.
     #[schema(example = -3)]
     add: i64,
 }
@@ -64,13 +64,15 @@ struct CounterValue {
     /// The value in this region.
     #[schema(schema_with = value_schema)]
     value: i128,
-    /// The same as text, where many readers of JSON would round the number.
+    /// The value as a string. Present beyond ±(2^53 - 1), where many JSON parsers lose precision.
     #[serde(skip_serializing_if = "Option::is_none")]
     value_text: Option<String>,
 }
 
-/// The digits of a number that is too large for readers of JSON that keep all numbers as binary floating point, as
-/// JavaScript and older versions of `jq` do: over 2^53 - 1 they round, and nothing tells.
+/// Returns `value` as a decimal string if its magnitude exceeds 2^53 - 1.
+///
+/// JSON parsers that store all numbers as doubles, such as JavaScript and older versions of `jq`,
+/// silently round such values.
 pub(super) fn text_of_large(value: i128) -> Option<String> {
     const EXACT_MAX: u128 = (1 << 53) - 1;
     (value.unsigned_abs() > EXACT_MAX).then(|| value.to_string())

@@ -1,4 +1,4 @@
-//! Tests of counters over the surface.
+//! Tests of the counter endpoints.
 
 use serde_json::json;
 
@@ -14,7 +14,7 @@ async fn counters_add_read_and_reset() {
     let server = TestServer::start().await;
     assert_eq!(server.json(GET, "").await, json!({"value": 0}));
     assert_eq!(server.json(POST, r#"{"add": 7}"#).await, json!({"value": 7}));
-    // Whatever a client says that it is.
+    // The body is parsed as JSON regardless of its content type.
     let form = [("Content-Type", "application/x-www-form-urlencoded")];
     let added = server.send(POST, &form, r#" {"add": -10} "#).await.expect(200);
     assert_eq!(added.json(), json!({"value": -3}));
@@ -76,7 +76,7 @@ async fn an_overflow_is_a_conflict_and_changes_nothing() {
     let value = u64::MAX - 1;
     let expected = format!(r#"{{"value":{value},"value_text":"{value}"}}"#);
     assert_eq!(read.body, expected);
-    // Of several regions it may have more than 64 bits.
+    // The sum over several regions can exceed 64 bits.
     for region in ["ap-south", "eu-west", "sa-east", "us-west"] {
         let delta = Delta::CounterTotals {
             increments: u64::MAX,

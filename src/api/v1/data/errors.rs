@@ -1,4 +1,4 @@
-//! Errors of data requests as HTTP: the one place that maps them.
+//! Maps data request errors to HTTP problem responses.
 
 use axum::http::{HeaderValue, header};
 use serde_json::Value;
@@ -11,7 +11,7 @@ use crate::context::errors::{Committed, RegionError};
 use crate::model::limits;
 use crate::model::request::WriteRefusal;
 
-/// What a client is told of a region's error.
+/// Converts a region error to a client-facing problem.
 pub(crate) fn problem(error: RegionError) -> Problem {
     match error {
         RegionError::Invalid(detail) => Problem::invalid(detail),
@@ -32,7 +32,7 @@ pub(crate) fn problem(error: RegionError) -> Problem {
             } else {
                 Value::from(false)
             };
-            // Disks are looked at, and stores reopened, once a second.
+            // Disk checks and attempts to reopen the store run once per second.
             Problem::unavailable(internal_details(&reason))
                 .with("committed_locally", committed)
                 .with_header(header::RETRY_AFTER, HeaderValue::from_static("1"))
@@ -72,12 +72,13 @@ fn timed_out(reason: String, committed: Committed) -> Problem {
         .with("session", session)
 }
 
-/// A request was answered as something else, which no part of the store does.
+/// Returns the internal error for a result that does not match the request type, which indicates a
+/// bug.
 pub(super) fn mismatched() -> Problem {
     problem(RegionError::unexpected())
 }
 
-/// What a client is told of a write that the record does not allow.
+/// Converts a write rejection to a client-facing problem.
 pub(crate) fn refused(refusal: &WriteRefusal) -> Problem {
     match refusal {
         WriteRefusal::PreconditionFailed { current } => {
@@ -91,7 +92,7 @@ pub(crate) fn refused(refusal: &WriteRefusal) -> Problem {
     }
 }
 
-/// 412 with the current entity tag, if there is one.
+/// Returns a 412 problem that includes the current entity tag, if any.
 fn precondition_failed(current: Option<&str>, detail: String) -> Problem {
     let quoted = current.map(preconditions::quoted);
     let header = quoted.as_deref().and_then(|tag| HeaderValue::from_str(tag).ok());

@@ -1,4 +1,4 @@
-//! Flags: switches that any region may turn; an enable wins over a concurrent disable.
+//! Flag endpoints. A flag is a boolean CRDT in which an enable wins over a concurrent disable.
 
 use axum::body::Body;
 use axum::http::Response;
@@ -49,7 +49,7 @@ pub(super) const ENDPOINTS: &[Endpoint] = &[
 #[schema(as = Flag)]
 #[serde(deny_unknown_fields)]
 struct State {
-    /// Whether it is on.
+    /// Whether the flag is enabled.
     enabled: bool,
 }
 
@@ -119,7 +119,7 @@ mod tests {
         let disable = Delta::FlagPut { enabled: false };
         server.remote_change("eu-west", "k", disable).await;
         assert_eq!(server.json(GET, "").await, json!({"enabled": true}));
-        // Whoever has seen both decides.
+        // A write that has observed both versions supersedes them.
         server.body(PUT, r#"{"enabled": false}"#).await.expect(204);
         assert_eq!(server.json(GET, "").await, json!({"enabled": false}));
     }

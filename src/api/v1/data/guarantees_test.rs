@@ -1,4 +1,5 @@
-//! What is asked beyond a local read or write: how it is answered when it can be met, and when it cannot.
+//! Tests of session guarantees, staleness bounds and consistency levels, including the errors
+//! returned when they cannot be met.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -22,7 +23,7 @@ async fn answers_carry_a_token_that_the_next_request_may_bring() {
         .await
         .expect(200);
     assert_eq!(read.header("atoll-session"), given);
-    // Also where there is nothing: the client has seen that.
+    // A 404 also carries a token, because the client has observed the absence.
     let missing = server.send("GET /v1/data/shop/registers/other", &[], "").await;
     assert_ne!(missing.expect(404).header("atoll-session"), "");
 }
@@ -59,7 +60,7 @@ async fn a_session_whose_changes_do_not_come_ends_in_504_and_nothing_is_done() {
         false
     );
     server.call(GET).await.expect(404);
-    // Nobody has signed it: what it says of this region's own changes is not believed either.
+    // Tokens are unsigned, so their claims about this region's changes are verified too.
     let forged = token("test", "us-east", 1_000_000);
     let headers_forged = [
         ("Atoll-Session", forged.as_str()),
@@ -72,7 +73,7 @@ async fn a_session_whose_changes_do_not_come_ends_in_504_and_nothing_is_done() {
         .send(GET, &[("Atoll-Session", &behind)], "")
         .await
         .expect(404);
-    // Asked to, it turns to a region that can answer; there is no link to it here.
+    // The fallback forwards to a region that has the changes, which is unreachable in this test.
     let headers = [
         ("Atoll-Session", ahead.as_str()),
         ("Atoll-Session-Fallback", "forward"),
@@ -92,7 +93,7 @@ async fn who_waits_for_a_session_has_a_place_among_the_admitted() {
     assert_eq!(server.node.requests_under_way(), 1);
 }
 
-/// Hears of the other region, and lets 40 ms pass.
+/// Advances the other region's watermark and then advances the clock by 40 ms.
 async fn heard_40_ms_ago(server: &TestServer) {
     server.hear(1000);
     tokio::time::advance(Duration::from_millis(40)).await;
@@ -196,7 +197,7 @@ async fn strong_needs_a_home_and_is_met_there() {
         .send(member, &create, "")
         .await
         .problem(412, "precondition_failed");
-    // At a home that cannot be reached, nothing is done instead.
+    // If the home region is unreachable, the write does not fall back to this region.
     server.body("PUT /v1/data/shop", at("eu-west")).await.expect(200);
     let answer = server.send(PUT, &strong, "y").await;
     answer.problem_saying(503, "unavailable", "eu-west");

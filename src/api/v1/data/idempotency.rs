@@ -1,4 +1,5 @@
-//! What tells a request that is sent again from another one under the same `Idempotency-Key`.
+//! Request fingerprints, which distinguish a retry from a different request with the same
+//! `Idempotency-Key`.
 
 use std::borrow::Cow;
 
@@ -12,8 +13,10 @@ use crate::api::v1::data::preconditions::ReadConditions;
 use crate::api::v1::data::registers;
 use crate::model::idempotency::{Fingerprint, Idempotency, IdempotencyKey, IdempotencyScope};
 
-/// What a request says about being sent again: its key, and everything that it asks for, as it was understood. A client, its library
-/// or a proxy may spell the same request in another way when it is sent again.
+/// Returns the idempotency scope and fingerprint of a request.
+///
+/// The request is canonicalized first, because a client, library or proxy may encode a retry
+/// differently from the original.
 pub(super) fn idempotency_of(
     key: &IdempotencyKey,
     http: &HttpRequest<'_>,
@@ -48,17 +51,18 @@ pub(super) fn idempotency_of(
     })
 }
 
-/// JSON without spaces, each object in the order of its names: many libraries write them in another order each time.
+/// Canonicalizes JSON by removing whitespace and sorting object keys. Many libraries do not
+/// serialize keys in a stable order.
 fn json_as_understood(text: &[u8]) -> Cow<'_, [u8]> {
     match serde_json::from_slice::<serde_json::Value>(text) {
         Ok(value) if !has_rounded_number(text) => value.to_string().into_bytes().into(),
-        // Nothing, or more than a value of this library holds.
+        // The body is empty or invalid, or `serde_json::Value` cannot represent it exactly.
         _ => text.into(),
     }
 }
 
-/// Whether the library rounds a number of this JSON, so that another request would look the same. It keeps whole numbers of 64 bits,
-/// and all others of 15 digits.
+/// Returns whether `serde_json` may round a number in `json`, which could give different requests
+/// the same fingerprint. It preserves 64-bit integers, and other numbers up to 15 digits.
 fn has_rounded_number(json: &[u8]) -> bool {
     let (mut is_in_text, mut is_escaped) = (false, false);
     let mut numbers = json.split(|byte| {

@@ -1,4 +1,5 @@
-//! `Idempotency-Key` over a real node: repeats are told the first outcome, and other requests that they are others.
+//! Tests of `Idempotency-Key` on a real node. Retries replay the first outcome, and different
+//! requests with the same key are rejected.
 
 use serde_json::json;
 
@@ -93,7 +94,7 @@ async fn another_request_under_the_same_key_is_a_conflict() {
     send(PUT, vec![("Atoll-Timeout-Ms", "900")], "x")
         .await
         .expect(204);
-    // Another namespace is another scope.
+    // Idempotency keys are scoped to a namespace.
     send("PUT /v1/data/other/registers/k", vec![], "y")
         .await
         .expect(204);
@@ -108,7 +109,7 @@ async fn long_numbers_are_told_apart() {
     assert_eq!(again.header("idempotent-replayed"), "true");
     let other = long.replace("890}", "891}");
     server.send(SET, KEY, other).await.problem(409, "conflict");
-    // What the library does not round may come in another order.
+    // Field order is irrelevant as long as the JSON parser rounds no number.
     let headers: Headers<'_> = &[("Idempotency-Key", "two")];
     for body in [
         r#"{"set":{"a":1234567890123456789,"b":"0.12345678901234567890"}}"#,
@@ -135,7 +136,7 @@ async fn one_request_may_be_spelt_in_several_ways() {
     let (add, added) = (batch(add), batch(added));
     let octets = ("Content-Type", "application/octet-stream");
     let (json, utf8) = ("application/json", "application/json; charset=utf-8");
-    // With equal numbers they are the same.
+    // Requests with the same number are equivalent.
     let requests: [(u8, &str, Headers<'_>, &str); 12] = [
         (1, "PUT /v1/data/shop/registers/a(1)~", &[], "x"),
         (1, "PUT /v1/data/shop/registers/a%281%29%7e", &[octets], "x"),

@@ -1,7 +1,9 @@
-//! Fields of a JSON object with their values left as text, so that what is stored is what was sent.
+//! Parses JSON objects while preserving the raw text of each value, so that values are stored
+//! verbatim.
 //!
-//! A map is read as a whole, so one value that a reader refuses would hide all others from it. Hence a value is taken only
-//! if everybody can read it: what RFC 7493 (I-JSON) demands, and no deeper than most parsers go.
+//! A map is returned as one document, so a single value that a client cannot parse would make every
+//! field unreadable. Values must therefore conform to RFC 7493 (I-JSON) and stay within the nesting
+//! depth that most parsers support.
 
 use std::collections::HashSet;
 use std::fmt;
@@ -13,12 +15,11 @@ use serde_json::value::RawValue;
 use crate::api::problem::Problem;
 use crate::model::limits;
 
-/// The fields of an object, each once, in the order given.
+/// The fields of a JSON object in input order. Duplicate names are rejected.
 #[derive(Debug, Default)]
 pub(crate) struct JsonFields<'a>(Vec<(String, &'a RawValue)>);
 
 impl<'a> JsonFields<'a> {
-    /// The fields.
     pub(crate) fn fields(&self) -> &[(String, &'a RawValue)] {
         &self.0
     }
@@ -43,7 +44,7 @@ impl<'de> Visitor<'de> for FieldsVisitor {
         let mut seen = HashSet::new();
         let mut fields = Vec::new();
         while let Some((name, value)) = map.next_entry::<String, &RawValue>()? {
-            // Which of two values is meant nobody can tell, and one would be silently gone.
+            // A duplicate is ambiguous, and accepting it would silently drop one of the values.
             if !seen.insert(name.clone()) {
                 return Err(A::Error::custom(format_args!(
                     "the field {name:?} is given twice"
@@ -55,13 +56,14 @@ impl<'de> Visitor<'de> for FieldsVisitor {
     }
 }
 
-/// The text of a field's value, which is part of `body`.
+/// Validates a field value and returns its raw text. `value` must borrow from `body`.
 ///
 /// # Errors
-/// 413 when it is over its limit, 400 with the place of what others could not read.
+/// Returns 413 if the value is too large, or 400 with a line and column if it is not interoperable
+/// JSON.
 pub(crate) fn value_text(body: &Bytes, field: &str, value: &RawValue) -> Result<Bytes, Problem> {
     let text = body.slice_ref(value.get().as_bytes());
-    // `>`: exactly the limit is allowed.
+    // The limit is inclusive.
     if text.len() > limits::VALUE_BYTES_MAX {
         let what = format!("the value of field {field:?}");
         return Err(Problem::too_large(&what, limits::VALUE_BYTES_MAX));
@@ -69,7 +71,7 @@ pub(crate) fn value_text(body: &Bytes, field: &str, value: &RawValue) -> Result<
     let levels = Levels(limits::JSON_DEPTH_MAX);
     let read = levels.deserialize(&mut serde_json::Deserializer::from_slice(&text));
     read.map_err(|error| {
-        // serde counts from the beginning of the value; people look at the whole body.
+        // serde reports a position within the value. Convert it to a position within the body.
         let before = &body[..text.as_ptr() as usize - body.as_ptr() as usize];
         let line = error.line() + before.iter().filter(|byte| **byte == b'\n').count();
         let indent = before.rsplit(|byte| *byte == b'\n').next().map_or(0, <[u8]>::len);
@@ -86,7 +88,7 @@ pub(crate) fn value_text(body: &Bytes, field: &str, value: &RawValue) -> Result<
     Ok(text)
 }
 
-/// Reads any value and keeps nothing: so many arrays and objects may still be inside each other.
+/// A visitor that validates and discards a JSON value. Holds the remaining nesting depth.
 #[derive(Clone, Copy)]
 struct Levels(usize);
 

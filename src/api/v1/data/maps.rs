@@ -1,4 +1,5 @@
-//! Maps: fields with JSON values, set and removed one by one. Values are kept as the text that was sent.
+//! Map endpoints. Fields are set and removed independently, and their JSON values are stored
+//! verbatim.
 
 use axum::body::Body;
 use axum::http::{HeaderValue, Response, StatusCode};
@@ -85,7 +86,7 @@ pub(super) const ENDPOINTS: &[Endpoint] = &[
     Endpoint::keys("/v1/data/{namespace}/maps", Map),
 ];
 
-/// Operations on a map, at most 1000.
+/// A map update of at most 1000 operations.
 #[derive(Debug, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 struct MapUpdate<'a> {
@@ -108,7 +109,7 @@ struct MapUpdate<'a> {
 struct Fields {
     /// Fields and their values, in byte order.
     fields: std::collections::BTreeMap<String, serde_json::Value>,
-    /// What to pass as `after` for the next page; null at the end.
+    /// Cursor to pass as `after` for the next page; null on the last page.
     next: Option<String>,
 }
 
@@ -116,15 +117,15 @@ fn update(given: &Given<'_>) -> Result<Operation, Problem> {
     operation(&given.json()?, given.http.body)
 }
 
-/// What a body asks for that is no entry of a batch.
+/// Parses the body of a standalone (non-batch) map update.
 ///
 /// # Errors
-/// 400 and 413.
+/// Returns 400 if the body is invalid, or 413 if a value is too large.
 pub(crate) fn parse_update(body: &Bytes) -> Result<Operation, Problem> {
     operation(&body::parse_object(body)?, body)
 }
 
-/// What an update does; `body` holds the values.
+/// Converts `update`, whose values borrow from `body`, to an operation.
 fn operation(update: &MapUpdate<'_>, body: &Bytes) -> Result<Operation, Problem> {
     let fields = update.set.fields().iter();
     let set = fields.map(|(name, value)| {
@@ -167,7 +168,7 @@ fn show_field(read: &Read<'_>, answer: Answer) -> Result<Response<Body>, Problem
     read.show(Some(&tag), Some(shown.version()), json_text(shown.value.clone()))
 }
 
-/// The page as JSON, with the values as they were sent.
+/// Serializes a page as JSON, embedding the values verbatim.
 fn page_text(page: &FieldPage) -> Vec<u8> {
     let size: usize = page
         .fields

@@ -1,4 +1,4 @@
-//! Tests of maps over the surface.
+//! Tests of the map endpoints.
 
 use serde_json::json;
 
@@ -29,7 +29,7 @@ async fn maps_set_remove_and_list() {
         assert_eq!(server.json(POST, update.to_string()).await, told);
         assert_eq!(server.json(GET, "").await["fields"], fields);
     }
-    // What is both set and removed is in the map.
+    // A field that is both set and removed remains in the map.
     let both = json!({"set": {"f": 2, "\"\\": 3}, "remove": ["f"]}).to_string();
     server.json(POST, both).await;
     assert_eq!(server.json(GET, "").await["fields"], json!({"\"\\": 3, "f": 2}));

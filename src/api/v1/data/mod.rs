@@ -1,7 +1,8 @@
-//! Data of namespaces: records, batches of them, and the namespaces themselves (`/v1/data`).
+//! Data endpoints for records, batches and namespaces (`/v1/data`).
 //!
-//! A request for records is read once, into a [`Request`](crate::model::request::Request) (`request`), which the coordinator
-//! executes; `response` shows its answer. Each type of record has a file with its endpoints and what is special about it.
+//! The `request` module parses a record request into a [`Request`](crate::model::request::Request),
+//! the coordinator executes it, and the `response` module renders the result. Each record type has
+//! a module with its endpoints and type-specific logic.
 
 mod batch;
 mod counters;
@@ -55,7 +56,7 @@ use write_only::WriteOnly;
 pub(in crate::api) use request::Make;
 pub(in crate::api) use response::{Keys, Show, keys, token_header};
 
-/// What is asked for most comes first.
+/// All data endpoints, with the most frequently used first.
 pub(in crate::api) static ENDPOINTS: [&[Endpoint]; 7] = [
     registers::ENDPOINTS,
     counters::ENDPOINTS,
@@ -66,11 +67,15 @@ pub(in crate::api) static ENDPOINTS: [&[Endpoint]; 7] = [
     namespaces::ENDPOINTS,
 ];
 
-/// For caches, which may keep what is read but have to ask each time whether it has changed: some keep what says nothing for
-/// minutes. And for proxies, since one that compresses spoils the entity tag for `If-Match`.
+/// `Cache-Control` value for reads.
+///
+/// `no-cache` forces revalidation, since some caches otherwise reuse a response for minutes.
+/// `no-transform` stops proxies from compressing the body, which would invalidate the entity tag
+/// for `If-Match`.
 const ASK_AGAIN: HeaderValue = HeaderValue::from_static("no-cache, no-transform");
 
-/// Answers a request for data. It is admitted for as long as it is waited for, worked on, and answered.
+/// Handles a data request. The admission is held while the request is received and executed and
+/// while the response is sent.
 pub(crate) async fn handle(
     api: &Api,
     http: &HttpRequest<'_>,
@@ -93,14 +98,15 @@ pub(crate) async fn handle(
             let write_only = WriteOnly::restrict(api, http, &mut request)?;
             let response = api.region.execute(&request, &admission).await;
             if let Some(level) = response.level {
-                // It is not known yet: a request comes here once.
+                // Cannot fail, because the level is set only once per request.
                 let _ = http.level.set(level);
             }
             response::show(api, http, &request, &conditions, write_only, response)
         }
     };
     if http.verb.writes() {
-        // It is short, and not to be refused: what it tells of was done.
+        // Skip memory accounting. Write responses are small and must not be rejected, since the
+        // write has already been applied.
         return Ok(response);
     }
     response
@@ -110,7 +116,7 @@ pub(crate) async fn handle(
     answer::counted(response, &admission).await
 }
 
-/// Reads the body of a request that has one; what none is expected of has none.
+/// Reads the request body. Returns an empty buffer if the endpoint takes no body.
 async fn read_body(
     http: &HttpRequest<'_>,
     body: &mut RequestBody,

@@ -1,7 +1,7 @@
-//! Namespaces: how each is configured, and which there are.
+//! Endpoints for configuring and listing namespaces.
 //!
-//! The default level of a namespace does not apply here, so that a configuration that asks for what this version
-//! cannot serve can be read and mended.
+//! These endpoints ignore the namespace's default consistency level, so that a configuration with a
+//! level that this version cannot serve can still be read and fixed.
 
 use std::num::NonZeroU32;
 use std::time::Duration;
@@ -37,7 +37,8 @@ use crate::model::session::Consistency;
 use crate::model::usage::{NamespaceUsage, Quota, Usage};
 use crate::wire::namespace;
 
-/// How long a configuration is held back for how much the namespace takes, which nodes may have to say that are away.
+/// Maximum time a configuration read waits for usage statistics, which may depend on unreachable
+/// nodes.
 const USAGE_TIMEOUT: Duration = Duration::from_secs(1);
 
 pub(super) const ENDPOINTS: &[Endpoint] = &[
@@ -75,44 +76,50 @@ pub(super) const ENDPOINTS: &[Endpoint] = &[
     .answers(200, "The namespaces, sorted by name", json::<NamespaceNames>()),
 ];
 
-/// How a namespace is configured.
+/// The configuration of a namespace.
 #[derive(Debug, Serialize, ToSchema)]
 struct NamespaceSettings {
-    /// What becomes of concurrent writes to a register: `lww`, `siblings`, or `custom:` and a registered handler.
+    /// Resolution policy for concurrent writes to a register: `lww`, `siblings`, or `custom:`
+    /// followed by the name of a registered handler.
     #[schema(pattern = "^(lww|siblings|custom:.+)$")]
     conflict_policy: String,
-    /// The region that serves `strong`.
+    /// The region that serves `strong` requests.
     #[schema(example = "us-east")]
     home_region: Option<String>,
-    /// `home_writes`: all writes are made by the home region, from wherever they were sent. Absent: every region writes.
+    /// `home_writes` if all writes are forwarded to the home region. Omitted if every region
+    /// executes writes locally.
     #[schema(pattern = "^home_writes$")]
     #[serde(skip_serializing_if = "Option::is_none")]
     mode: Option<String>,
-    /// The level of requests that name none: `eventual`, `local_quorum`, `global_quorum` or `strong`.
+    /// Consistency level for requests that do not specify one: `eventual`, `local_quorum`,
+    /// `global_quorum` or `strong`.
     default_consistency: String,
-    /// How many requests all keys of a tenant together may make in each second, in each region. Absent: any number.
+    /// Maximum number of requests per second in each region, across all of a tenant's access keys.
+    /// Omitted if unlimited.
     #[serde(skip_serializing_if = "Option::is_none")]
     rate: Option<u32>,
-    /// How many of them at once. Absent as `rate`.
+    /// Maximum number of requests in a burst. Omitted if unlimited.
     #[serde(skip_serializing_if = "Option::is_none")]
     burst: Option<u32>,
     #[serde(flatten)]
     quota: QuotaUse,
 }
 
-/// How much a namespace may have and has in the region that answers. Bytes are those of keys, members, fields and values.
+/// Quota and usage of a namespace in the responding region. Byte counts include keys, members,
+/// fields and values.
 #[derive(Debug, Default, Serialize, ToSchema)]
 struct QuotaUse {
-    /// The most records. Absent: any number.
+    /// Maximum number of records. Omitted if unlimited.
     #[serde(skip_serializing_if = "Option::is_none")]
     quota_records: Option<u64>,
-    /// The most bytes. Absent: any number.
+    /// Maximum number of bytes. Omitted if unlimited.
     #[serde(skip_serializing_if = "Option::is_none")]
     quota_bytes: Option<u64>,
-    /// The records that there are. Absent where that cannot be told now, and from answers to changes.
+    /// Number of stored records. Omitted if usage is currently unavailable, and in responses to
+    /// updates.
     #[serde(skip_serializing_if = "Option::is_none")]
     used_records: Option<u64>,
-    /// Their bytes. Absent as `used_records`.
+    /// Number of stored bytes. Omitted whenever `used_records` is.
     #[serde(skip_serializing_if = "Option::is_none")]
     used_bytes: Option<u64>,
     /// Bytes of tombstones, delete markers, metadata and fixed per-row charges. Present only with
@@ -136,43 +143,51 @@ impl QuotaUse {
     }
 }
 
-/// What is to be different in a namespace's configuration. What is left out stays as it is; null sets it back to its default.
+/// An update to a namespace's configuration. Omitted settings are left unchanged, and null resets a
+/// setting to its default.
 #[derive(Debug, Default, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields, default)]
 struct NamespaceSettingsChange {
-    /// What becomes of concurrent writes to a register: `lww`, `siblings`, or `custom:` and a registered handler. Null: `lww`.
+    /// Resolution policy for concurrent writes to a register: `lww`, `siblings`, or `custom:`
+    /// followed by the name of a registered handler. Null resets it to `lww`.
     #[schema(value_type = Option<String>, pattern = "^(lww|siblings|custom:.+)$")]
     #[serde(deserialize_with = "given")]
     conflict_policy: Option<Option<String>>,
-    /// The region that serves `strong`. Null: none.
+    /// The region that serves `strong` requests. Null clears the home region.
     #[schema(value_type = Option<String>, example = "us-east")]
     #[serde(deserialize_with = "given")]
     home_region: Option<Option<String>>,
-    /// `home_writes`: all writes are made by the home region, from wherever they were sent. Null: every region writes.
+    /// `home_writes` forwards all writes to the home region. Null lets every region execute writes
+    /// locally.
     #[schema(value_type = Option<String>, pattern = "^home_writes$")]
     #[serde(deserialize_with = "given")]
     mode: Option<Option<String>>,
-    /// The level of requests that name none: `eventual`, `local_quorum`, `global_quorum` or `strong`. Null: `local_quorum`.
+    /// Consistency level for requests that do not specify one: `eventual`, `local_quorum`,
+    /// `global_quorum` or `strong`. Null resets it to `local_quorum`.
     #[schema(value_type = Option<String>)]
     #[serde(deserialize_with = "given")]
     default_consistency: Option<Option<String>>,
-    /// The most records that the namespace may have in each region: writes that would add to as many get 507. Null: any number.
+    /// Maximum number of records in each region. Once the quota is reached, writes that add data
+    /// fail with 507. Null removes the quota.
     #[schema(value_type = Option<u64>)]
     #[serde(deserialize_with = "given")]
     quota_records: Option<Option<u64>>,
-    /// The most bytes of keys, members, fields and values, in the same way.
+    /// Maximum number of bytes of keys, members, fields and values in each region. Enforced like
+    /// `quota_records`. Null removes the quota.
     #[schema(value_type = Option<u64>)]
     #[serde(deserialize_with = "given")]
     quota_bytes: Option<Option<u64>>,
-    /// The most requests that all keys of a tenant together may make in each second, in each region: more get 429. Null: any number.
+    /// Maximum number of requests per second in each region, across all of a tenant's access keys.
+    /// Excess requests fail with 429. Null removes the limit.
     #[schema(value_type = Option<u32>)]
     #[serde(deserialize_with = "given")]
     rate: Option<Option<NonZeroU32>>,
-    /// How many of them may come at once after a pause: as many as in a second if absent. Without `rate` it says nothing.
+    /// Maximum number of requests in a burst. Defaults to `rate`, and is ignored without it.
     #[schema(value_type = Option<u32>)]
     burst: Option<NonZeroU32>,
-    /// Moves the home although the old one is lost. What it had acknowledged at `strong` and not shipped is not seen by the new
-    /// one. Also changes `conflict_policy` without waiting for unreachable regions.
+    /// Moves the home region even if the old one is lost. The new home region will not see `strong`
+    /// writes that were acknowledged but not yet replicated. Also changes `conflict_policy` without
+    /// waiting for unreachable regions.
     force: bool,
 }
 
@@ -251,21 +266,22 @@ impl TryFrom<NamespaceSettingsChange> for NamespaceChange {
 /// The namespaces of a region.
 #[derive(Debug, Serialize, ToSchema)]
 struct NamespaceNames {
-    /// Those that were configured or hold data, in order.
+    /// Sorted names of the namespaces that are configured or hold data.
     #[schema(example = json!(["packages"]))]
     namespaces: Vec<String>,
-    /// How much each of them takes, and all of a tenant together: `acme/`, which is `/` to its own keys.
+    /// Usage of each namespace, plus per-tenant totals under names such as `acme/`. A tenant's own
+    /// access keys see its total as `/`.
     usage: Vec<NamespaceUse>,
-    /// Where the node that answers serves their objects by S3. Absent where it does not.
+    /// S3 endpoint URL of the responding node. Omitted if the node does not serve S3.
     #[schema(example = "https://atoll.example.org:9101")]
     #[serde(skip_serializing_if = "Option::is_none")]
     s3: Option<String>,
 }
 
-/// How much a namespace takes.
+/// Quota and usage of a namespace.
 #[derive(Debug, Serialize, ToSchema)]
 struct NamespaceUse {
-    /// Its name.
+    /// Namespace name.
     namespace: String,
     #[serde(flatten)]
     quota: QuotaUse,
@@ -305,7 +321,7 @@ async fn list(api: &Api, http: &HttpRequest<'_>) -> Result<Response<Body>, Probl
     Ok(execute(api, http, &asked, &request).await)
 }
 
-/// Shows what a request is answered, by whichever region.
+/// Executes a namespace request and renders the response, which may come from another region.
 async fn execute(
     api: &Api,
     http: &HttpRequest<'_>,
@@ -345,7 +361,7 @@ fn may_read(api: &Api, http: &HttpRequest<'_>, namespace: &Namespace) -> bool {
     http.context.is_none() || http.request(api, namespace.clone(), read()).is_ok()
 }
 
-/// What the caller may see of namespaces, by the names that he has for them.
+/// Lists the namespaces visible to the caller, with names relative to the caller's tenant.
 fn listed(api: &Api, http: &HttpRequest<'_>, found: &NamespaceUsage) -> Result<NamespaceNames, RegionError> {
     let (node, caller) = (api.region.context(), http.caller);
     let visible = found.iter();

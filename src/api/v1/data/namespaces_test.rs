@@ -1,4 +1,4 @@
-//! Tests of namespaces over the surface.
+//! Tests of the namespace endpoints.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -23,7 +23,7 @@ use crate::peers::question;
 use crate::wire::requests::{PeerRequest, decode_answer};
 use crate::wire::session::TokenCodec;
 
-/// How `shop` is configured, without how much it takes.
+/// Returns the configuration of `shop` without its usage fields.
 async fn configuration(server: &TestServer) -> Value {
     let mut found = server.json("GET /v1/data/shop", "").await;
     let fields = found.as_object_mut().unwrap();
@@ -55,7 +55,7 @@ async fn what_is_left_out_stays_and_null_sets_it_back() {
     assert_eq!(configuration(&server).await, full);
     let read = server.call("GET /v1/data/shop/counters/k").await.expect(200);
     assert_eq!(read.header("atoll-consistency"), "eventual");
-    // In the order of the answer's fields: what a change of one leaves of the others.
+    // Each change, with the expected settings afterward in response field order.
     for (change, expected) in [
         (
             json!({"mode": "home_writes"}),
@@ -129,7 +129,7 @@ async fn a_default_level_that_cannot_be_met_is_refused_unless_the_request_names_
         let headers = [("Atoll-Consistency", "local_quorum")];
         let answer = server.send("PUT /v1/data/shop/registers/k", &headers, "x").await;
         answer.expect(204);
-        // The configuration itself can still be read and mended.
+        // The configuration can still be read and corrected.
         server.call("GET /v1/data/shop").await.expect(200);
     }
     let back = r#"{"default_consistency": null}"#;
@@ -191,7 +191,7 @@ async fn a_namespace_that_has_used_up_its_quota_takes_what_does_not_add_to_it() 
         .problem(507, "quota_exceeded");
     let counter = server.json("GET /v1/data/shop/counters/n", "").await;
     assert_eq!(counter["value"], 0);
-    // Another namespace has no part in it, and neither have records that are there.
+    // The record quota affects neither other namespaces nor updates to existing records.
     server
         .body("PUT /v1/data/blog/registers/c", "x")
         .await
@@ -214,7 +214,7 @@ async fn a_namespace_that_has_used_up_its_quota_takes_what_does_not_add_to_it() 
         .body("PUT /v1/data/shop/registers/b", "54321")
         .await
         .expect(204);
-    // Changes of other regions always come in.
+    // Replicated changes are accepted regardless of the quota.
     let policy = ConflictPolicy::Lww;
     let content = Content {
         content_type: "text/plain".to_owned(),
@@ -231,7 +231,7 @@ async fn a_namespace_that_has_used_up_its_quota_takes_what_does_not_add_to_it() 
         (&left["used_records"], &left["used_bytes"]),
         (&json!(0), &json!(0))
     );
-    // Nothing is remembered of what was not decided.
+    // The quota rejection was not stored under the idempotency key.
     let again = server.send("PUT /v1/data/shop/registers/c", &once, "12345").await;
     again.expect(204);
 }
@@ -259,7 +259,7 @@ async fn what_another_region_has_configured_is_known_here_before_the_answer() {
     let (api, other) = (server.node.surface().0, "eu-west".parse().unwrap());
     let configure = Action::Configure(NamespaceChange::default(), None);
     let request = Request::new("shop".parse().unwrap(), configure);
-    // As it answers when it has made a change with this stamp.
+    // Simulates the other region's response to a change with this timestamp.
     let known = async |stamp: u64| {
         let session = SessionToken::from_iter([(other, Hlc(stamp))]);
         let deadline = Instant::now() + Duration::from_millis(30);
@@ -267,7 +267,7 @@ async fn what_another_region_has_configured_is_known_here_before_the_answer() {
         waiting.await
     };
     assert_eq!(known(1000).await, Ok(()));
-    // What does not come is not called done.
+    // A change that does not reach this region is not reported as successful.
     let problem = errors::problem(known(1001).await.unwrap_err());
     let (status, text, _) = problem.into_parts();
     let problem: Value = serde_json::from_str(&text).unwrap();
@@ -296,14 +296,14 @@ async fn a_first_home_whose_decider_cannot_be_reached_is_not_set_but_by_force() 
     assert_eq!(answer.problem(503, "unavailable")["committed_locally"], false);
     let unset = server.call("GET /v1/data/shop").await.json();
     assert_eq!(unset["home_region"], json!(null));
-    // Without a home nobody else is asked.
+    // Without a home region, other settings are changed locally.
     server
         .body("PUT /v1/data/shop", r#"{"default_consistency": "eventual"}"#)
         .await
         .expect(200);
     let forced = r#"{"home_region":"us-east","force":true}"#;
     server.body("PUT /v1/data/shop", forced).await.expect(200);
-    // Now it is the home that decides: this region.
+    // This region is now the home region, so it decides configuration changes.
     server
         .body("PUT /v1/data/shop", r#"{"home_region":"eu-west"}"#)
         .await

@@ -1,7 +1,8 @@
-//! `If-Match` and `If-None-Match` (RFC 9110, 8.8.3 and 13.1) as preconditions of the model, and entity tags in answers.
+//! Parses `If-Match` and `If-None-Match` into preconditions and formats entity tags (RFC 9110,
+//! 8.8.3 and 13.1).
 //!
-//! All tags that this store gives are strong. A weak tag never equals one for `If-Match`, which compares strongly;
-//! `If-None-Match` compares weakly, so there the mark `W/` makes no difference.
+//! Atoll issues only strong tags. `If-Match` uses strong comparison, so a weak tag never matches.
+//! `If-None-Match` uses weak comparison, which ignores the `W/` prefix.
 
 use axum::body::Body;
 use axum::http::{HeaderMap, HeaderName, HeaderValue, Response, StatusCode, header};
@@ -13,26 +14,27 @@ use crate::api::problem::{Code, Problem};
 use crate::api::v1::data::errors;
 use crate::model::request::{Precondition, WriteRefusal};
 
-/// The conditions of a read, in the order in which they are looked at.
+/// The preconditions of a read, in evaluation order.
 #[derive(Debug, Default)]
 pub(crate) struct ReadConditions {
-    /// From `If-Match`; where it does not hold: 412.
+    /// The `If-Match` condition. Failure results in 412.
     pub(crate) matches: Precondition,
-    /// From `If-None-Match`; where it does not hold: 304.
+    /// The `If-None-Match` condition. Failure results in 304.
     pub(crate) none_matches: Precondition,
 }
 
 impl ReadConditions {
-    /// Shows what has this tag, or answers 304 if the client has it already.
+    /// Evaluates the conditions against `tag`. Returns the rendered response with its `ETag`, or
+    /// 304 if `If-None-Match` fails.
     ///
     /// # Errors
-    /// 412 where it is not what the client expects.
+    /// Returns 412 if `If-Match` fails.
     pub(crate) fn answer(&self, tag: Option<&str>, shown: Response<Body>) -> Result<Response<Body>, Problem> {
         if !self.matches.holds(tag) {
             let current = tag.map(str::to_owned);
             return Err(errors::refused(&WriteRefusal::PreconditionFailed { current }));
         }
-        // The tag of several versions covers them all, so "not modified" is as true for them as for one.
+        // The tag covers all siblings, so 304 is also correct for a register with several versions.
         let mut response = if self.none_matches.holds(tag) {
             shown
         } else {
@@ -46,7 +48,7 @@ impl ReadConditions {
         Ok(response)
     }
 
-    /// A write has one, since no use is known for both.
+    /// Rejects a write that sets both conditions, since that has no known use.
     fn check_one(&self, both: &str) -> Result<(), Problem> {
         if self.matches == Precondition::None || self.none_matches == Precondition::None {
             return Ok(());
@@ -54,7 +56,7 @@ impl ReadConditions {
         Err(Problem::invalid(format!("{both} are both given: use only one")))
     }
 
-    /// That of a write.
+    /// Returns the single precondition of a write.
     pub(crate) fn into_one(self) -> Precondition {
         match self.matches {
             Precondition::None => self.none_matches,
@@ -62,7 +64,7 @@ impl ReadConditions {
         }
     }
 
-    /// In one spelling for each meaning: of `If-Match`, and of `If-None-Match`.
+    /// Returns the canonical forms of `If-Match` and `If-None-Match`, in that order.
     pub(crate) fn as_understood(&self) -> [String; 2] {
         [&self.matches, &self.none_matches].map(|condition| match condition {
             Precondition::None => String::new(),
@@ -77,20 +79,21 @@ impl ReadConditions {
     }
 }
 
-/// A tag as a header.
+/// Formats a tag as an `ETag` header value.
 pub(crate) fn entity_tag(tag: &str) -> HeaderValue {
     HeaderValue::try_from(quoted(tag)).expect("tags are versions, dots or digits, joined by '+'")
 }
 
-/// A tag as clients are told it.
+/// Wraps a tag in the quotes that HTTP requires.
 pub(crate) fn quoted(tag: &str) -> String {
     format!("\"{tag}\"")
 }
 
-/// What a request demands.
+/// Parses the conditional headers of a request.
 ///
 /// # Errors
-/// 400 for lists that are not valid, for both headers at once of a write, and where there is no entity tag: refused rather than ignored.
+/// Returns 400 if a tag list is malformed, a write sets both headers, or the resource has no entity
+/// tag. Conditions are never silently ignored.
 pub(crate) fn of_request(http: &HttpRequest<'_>) -> Result<ReadConditions, Problem> {
     if let Some(right) = untagged(http.endpoint) {
         return Err(Problem::invalid(format!(
@@ -111,7 +114,7 @@ fn of_headers(headers: &HeaderMap) -> Result<ReadConditions, Problem> {
     })
 }
 
-/// What would be right where there is no entity tag; none where there is one.
+/// Returns advice for an error message if the endpoint has no entity tag, or `None` if it has one.
 fn untagged(endpoint: &Endpoint) -> Option<String> {
     Some(match endpoint.handler {
         _ if endpoint.has_entity_tag() => return None,
@@ -131,10 +134,11 @@ fn untagged(endpoint: &Endpoint) -> Option<String> {
     })
 }
 
-/// The condition of an operation of a batch, whose fields say what headers say of a single write.
+/// Parses the `if_match` and `if_none_match` fields of a batch operation, which use the header
+/// syntax.
 ///
 /// # Errors
-/// As [`of_request`].
+/// Returns 400 if a tag list is malformed or both fields are set.
 pub(crate) fn of_operation(
     if_match: Option<&str>,
     if_none_match: Option<&str>,
@@ -148,8 +152,8 @@ pub(crate) fn of_operation(
     Ok(conditions.into_one())
 }
 
-/// A problem that says more where `If-Match` could not hold: what compresses between client and node, such as nginx, makes weak tags
-/// of strong ones.
+/// Adds a hint to a 412 problem if `If-Match` contains a weak tag. Compressing proxies such as
+/// nginx convert strong tags to weak ones.
 pub(crate) fn explained(problem: Problem, headers: &HeaderMap) -> Problem {
     let is_weak = |value: &HeaderValue| value.as_bytes().windows(2).any(|two| two == b"W/");
     let has_weak = || headers.get_all(header::IF_MATCH).iter().any(is_weak);
@@ -191,7 +195,7 @@ struct Tag {
     text: String,
 }
 
-/// All tags of all lines of a header; none if there is no such header.
+/// Parses the tags in all occurrences of a header. Returns `None` if the header is absent.
 fn header_tags(headers: &HeaderMap, name: &HeaderName) -> Result<Option<Tags>, Problem> {
     if !headers.contains_key(name) {
         return Ok(None);
@@ -204,7 +208,7 @@ fn header_tags(headers: &HeaderMap, name: &HeaderName) -> Result<Option<Tags>, P
     tags(&shown, lines).map(Some)
 }
 
-/// All tags of all lines of what is called `name`.
+/// Parses the tags in `lines`. `name` identifies the header or field in error messages.
 fn tags<'a>(name: &str, lines: impl IntoIterator<Item = Result<&'a str, Problem>>) -> Result<Tags, Problem> {
     let mut is_any = false;
     let mut listed = Vec::new();
@@ -241,7 +245,7 @@ fn skip_separators(text: &str) -> &str {
     text.trim_start_matches([' ', '\t', ','])
 }
 
-/// The tag at the front, and what follows it. A comma may be part of a tag.
+/// Parses the first tag and returns it with the remaining text. A tag may contain commas.
 fn first_tag(text: &str) -> Option<(Tag, &str)> {
     let strong = text.strip_prefix("W/");
     let is_weak = strong.is_some();

@@ -1,11 +1,13 @@
-//! Tests of what all types of records have in common, over the surface: entity tags, preconditions, listings, limits.
+//! Tests of API behavior common to all record types: entity tags, preconditions, listings and
+//! limits.
 
 use serde_json::{Value, json};
 
 use crate::api::test_client::TestServer;
 use crate::model::limits;
 
-/// Checks what a request writes that has an entity tag. A read is answered `absent` while it is not there.
+/// Checks entity tags and preconditions on `path`. `write` is the HTTP method that writes the
+/// resource, and `absent` is the status of a read while it does not exist.
 pub(super) async fn has_entity_tag(write: &str, path: &str, body: &'static str, absent: u16) {
     let server = TestServer::start().await;
     let send = async |method: &str, name: &str, value: &str| {
@@ -136,7 +138,7 @@ async fn listings_page_in_byte_order() {
 async fn requests_have_limits() {
     let server = TestServer::start().await;
     let most = limits::OPERATIONS_PER_REQUEST_MAX;
-    // Names and key of full length still fit a commit.
+    // Members and a key of maximum length still fit in one commit.
     let names: Vec<_> = (0..most).map(|number| format!("{number:0>1024}")).collect();
     let key = "k".repeat(1024);
     let add = json!({"add": names}).to_string();

@@ -1,4 +1,5 @@
-//! Registers: raw bytes under a key, with entity tags, preconditions and siblings.
+//! Register endpoints. A register stores raw bytes and supports entity tags, preconditions and
+//! siblings.
 
 use std::time::Duration;
 
@@ -34,7 +35,7 @@ const CONTEXT: Parameter = Text(
     "The causal context: the `Atoll-Context` header returned by a previous read",
 );
 
-/// What a register without `Content-Type` is.
+/// Content type of a register written without `Content-Type`.
 const BYTES: &str = "application/octet-stream";
 
 pub(super) const ENDPOINTS: &[Endpoint] = &[
@@ -79,7 +80,8 @@ pub(super) const ENDPOINTS: &[Endpoint] = &[
     Endpoint::keys("/v1/data/{namespace}/registers", Register),
 ];
 
-/// What an entry of a batch says in place of body, headers and query.
+/// Fields of a register `put` in a batch. They replace the body, headers and query of a standalone
+/// request.
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
 struct Entry {
@@ -125,7 +127,7 @@ fn content_of(entry: Entry, now: WallTime) -> Result<change::Content, Problem> {
             ));
         }
     };
-    // `>`: exactly the limit is allowed.
+    // The limit is inclusive.
     if payload.len() > limits::VALUE_BYTES_MAX {
         return Err(Problem::too_large("the value", limits::VALUE_BYTES_MAX));
     }
@@ -146,7 +148,7 @@ fn content_of(entry: Entry, now: WallTime) -> Result<change::Content, Problem> {
 
 fn expiry(ttl_seconds: Option<u64>, now: WallTime) -> Result<Option<WallTime>, Problem> {
     match ttl_seconds {
-        // `=`: a life of no time would be a delete.
+        // A TTL of zero would be equivalent to a delete.
         Some(seconds) if seconds == 0 || seconds > limits::TTL_SECONDS_MAX => Err(Problem::invalid(format!(
             "ttl_seconds is {seconds}: use 1 to {} (ten years), or omit it to keep the register \
              indefinitely",
@@ -156,10 +158,10 @@ fn expiry(ttl_seconds: Option<u64>, now: WallTime) -> Result<Option<WallTime>, P
     }
 }
 
-/// The content type to keep.
+/// Returns the content type to store with the value.
 ///
 /// # Errors
-/// 400.
+/// Returns 400 if the header is repeated, too long or not visible ASCII.
 pub(super) fn content_type(headers: &HeaderMap) -> Result<String, Problem> {
     let given = headers::single(headers, &header::CONTENT_TYPE)?;
     let Some(value) = given.filter(|value| !value.is_empty()) else {
@@ -181,7 +183,7 @@ fn show(read: &Read<'_>, answer: Answer) -> Result<Response<Body>, Problem> {
     };
     let now = read.now();
     let visible: Vec<_> = row.visible(now).collect();
-    // Also where the policy is another now, and several versions are left.
+    // Siblings can remain after the policy has been changed to `lww`.
     let has_context = visible.len() > 1 || read.policy != ConflictPolicy::Lww;
     let context = has_context.then(|| siblings::context_header(siblings::context_of(&row)));
     let Some((version, content)) = visible.first() else {
@@ -205,7 +207,7 @@ fn show(read: &Read<'_>, answer: Answer) -> Result<Response<Body>, Problem> {
 }
 
 fn value(content: &change::Content) -> Response<Body> {
-    // What other regions accepted as a content type may be more than this node's HTTP library sends.
+    // Another region may have accepted a content type that this node's HTTP library cannot send.
     let content_type =
         HeaderValue::from_str(&content.content_type).unwrap_or(HeaderValue::from_static(BYTES));
     answer::raw(StatusCode::OK, content_type, content.payload.clone())

@@ -1,4 +1,4 @@
-//! Tests of registers over the surface.
+//! Tests of the register endpoints.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -32,7 +32,7 @@ async fn a_register_is_read_as_it_was_written() {
     for (name, value) in [
         ("content-type", "text/plain; charset=utf-8"),
         ("x-content-type-options", "nosniff"),
-        // Asked for again each time.
+        // Caches must revalidate on every use.
         ("cache-control", "no-cache, no-transform"),
         ("atoll-version", version),
         ("etag", &format!("\"{version}\"")),
@@ -119,7 +119,7 @@ async fn registers_with_a_life_disappear_after_it() {
 
 #[tokio::test(start_paused = true)]
 async fn a_write_that_is_not_answered_in_time_may_still_be_made() {
-    // Nobody takes anything out of this queue.
+    // Nothing drains this queue, so commits never complete.
     let ports = NodePorts {
         committer: Arc::new(CommitQueue::default()),
         ..ports_on(&Arc::default())

@@ -1,4 +1,4 @@
-//! Requests for records as the model has them: each name and header of HTTP is read here, once.
+//! Converts HTTP record requests to model requests, parsing each path segment and header once.
 
 use serde::Deserialize;
 use serde_json::value::RawValue;
@@ -19,13 +19,13 @@ use crate::model::limits;
 use crate::model::record::{RecordId, RecordType, RowId, Version};
 use crate::model::request::{Action, Operation, Query, Request, Transaction, WriteRequest};
 
-/// Makes an operation.
+/// A function that builds an operation from its input.
 pub(crate) type Make = fn(&Given<'_>) -> Result<Operation, Problem>;
 
-/// What an operation is made of: a request, or an entry of a batch.
+/// The input for building an operation: a standalone request or a batch entry.
 pub(crate) struct Given<'a> {
     pub(crate) http: &'a HttpRequest<'a>,
-    /// None of a request of its own.
+    /// The batch entry, or `None` for a standalone request.
     pub(crate) entry: Option<&'a RawValue>,
     /// The versions of a register that the client has read.
     pub(crate) context: Option<Vec<Version>>,
@@ -35,7 +35,7 @@ pub(crate) struct Given<'a> {
 }
 
 impl<'a> Given<'a> {
-    /// An entry of a batch.
+    /// Creates the input for a batch entry.
     pub(super) fn entry(
         http: &'a HttpRequest<'a>,
         entry: &'a RawValue,
@@ -51,10 +51,10 @@ impl<'a> Given<'a> {
         }
     }
 
-    /// The fields of the body, or those of the entry that are its own.
+    /// Deserializes the request body, or the type-specific fields of the batch entry.
     ///
     /// # Errors
-    /// 400.
+    /// Returns 400 if the JSON does not match `T`.
     pub(crate) fn json<T: Deserialize<'a>>(&self) -> Result<T, Problem> {
         match self.entry {
             None => body::parse_object(self.http.body),
@@ -62,10 +62,10 @@ impl<'a> Given<'a> {
         }
     }
 
-    /// Nothing more is to be said.
+    /// Validates the input of an operation that takes no arguments.
     ///
     /// # Errors
-    /// 400 for an entry that says more.
+    /// Returns 400 if a batch entry has type-specific fields.
     pub(crate) fn nothing(&self) -> Result<(), Problem> {
         #[derive(Deserialize)]
         #[serde(deny_unknown_fields)]
@@ -77,31 +77,32 @@ impl<'a> Given<'a> {
         Ok(())
     }
 
-    /// The member or field in the path.
+    /// Returns the member or field in the path.
     ///
     /// # Errors
-    /// 500 where it has none, which the table of endpoints rules out.
+    /// Returns 500 if the path has neither, which the endpoint table rules out.
     pub(crate) fn part(&self) -> Result<SubKey, Problem> {
         self.part.clone().ok_or_else(Problem::internal)
     }
 }
 
-/// Reads a request for records, and the conditions under which what it asks for is shown.
+/// Parses a record request and its read preconditions.
 ///
 /// # Errors
-/// 400, which says what would be right; 413 for what does not fit into a commit; 503 for what can wait while the region has trouble.
+/// Returns 400 if the request is invalid, 413 if it does not fit in one commit, or 503 if it is
+/// shed because it has low priority and the region is not healthy.
 pub(super) async fn read(
     api: &Api,
     http: &HttpRequest<'_>,
     body: &mut RequestBody,
     admission: &Admission,
 ) -> Result<(Request, ReadConditions), Problem> {
-    // What is wrong with names and headers is said before a value is sent.
+    // Validate the path and headers first, so that errors are reported before the body is uploaded.
     let namespace = http.namespace()?;
     let named = named(http, namespace)?;
     let mut asked = DataHeaders::parse(api, http)?;
     asked.check_priority(api)?;
-    // All of it is here before the time of the request begins, and before anything is waited for.
+    // Read the whole body before starting the request timeout or waiting on anything else.
     let body = read_body(http, body, admission).await?;
     let http = &HttpRequest { body: &body, ..*http };
     let action = match http.endpoint.handler {
@@ -125,7 +126,7 @@ pub(super) async fn read(
     Ok((request, asked.conditions))
 }
 
-/// The record in the path, with its member or field; none of listings and batches.
+/// Returns the row addressed by the path, or `None` for key listings and batches.
 fn named(http: &HttpRequest<'_>, namespace: &Namespace) -> Result<Option<RowId>, Problem> {
     let endpoint = http.endpoint;
     let (Handler::Read(record_type, _) | Handler::Write(record_type, ..)) = endpoint.handler else {
@@ -143,7 +144,7 @@ fn named(http: &HttpRequest<'_>, namespace: &Namespace) -> Result<Option<RowId>,
     }))
 }
 
-/// The write that is asked for, or all of a batch.
+/// Builds the transaction for a single write or a batch.
 fn transaction(
     api: &Api,
     http: &HttpRequest<'_>,
@@ -181,10 +182,10 @@ fn transaction(
     })
 }
 
-/// Refuses what no commit takes.
+/// Rejects a transaction that exceeds the commit limits.
 fn check(transaction: &Transaction) -> Result<(), Problem> {
     check_count(transaction.changes_max())?;
-    // `>`: exactly the limit is allowed.
+    // The limit is inclusive.
     if transaction.size_bytes() > limits::COMMIT_BYTES_MAX {
         return Err(Problem::too_large(
             "the data to write, keys included,",
@@ -194,12 +195,12 @@ fn check(transaction: &Transaction) -> Result<(), Problem> {
     Ok(())
 }
 
-/// Refuses more changes than a commit takes.
+/// Checks that the number of changes fits in one commit.
 ///
 /// # Errors
-/// 400 that names the limit.
+/// Returns 400, stating the limit, if there are too many changes.
 pub(super) fn check_count(changes: usize) -> Result<(), Problem> {
-    // `>`: exactly the limit is allowed.
+    // The limit is inclusive.
     if changes > limits::OPERATIONS_PER_REQUEST_MAX {
         return Err(Problem::invalid(format!(
             "the request makes {changes} changes, more than the limit of {}: split it into \
@@ -210,7 +211,7 @@ pub(super) fn check_count(changes: usize) -> Result<(), Problem> {
     Ok(())
 }
 
-/// What is asked for: a row, or a listing.
+/// Builds the action for reading a row or a listing.
 fn reading(
     http: &HttpRequest<'_>,
     namespace: &Namespace,
@@ -218,7 +219,7 @@ fn reading(
     named: Option<RowId>,
 ) -> Result<Action, Problem> {
     Ok(Action::Read(match named {
-        // The members or fields of a record, and not one of them.
+        // The path has no member or field, so list them.
         Some(row) if record_type.has_parts() && row.sub_key.is_none() => {
             Query::Parts(row.record, http.query.page()?)
         }

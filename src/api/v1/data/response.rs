@@ -1,4 +1,4 @@
-//! Answers of the coordinator as HTTP: headers that all have, entity tags, listings, what a client is told of each write.
+//! Renders coordinator responses as HTTP: common headers, entity tags, listings and write results.
 
 use axum::body::Body;
 use axum::http::{HeaderValue, Response, StatusCode, header};
@@ -28,10 +28,10 @@ use crate::model::record::Version;
 use crate::model::request::{Action, Request, Transaction};
 use crate::model::session::SessionToken;
 
-/// Shows what was read.
+/// A function that renders the result of a read.
 pub(crate) type Show = fn(&Read<'_>, Answer) -> Result<Response<Body>, Problem>;
 
-/// Shows what a request was answered, by whichever node.
+/// Renders the coordinator's response, which may come from another node.
 pub(super) fn show(
     api: &Api,
     http: &HttpRequest<'_>,
@@ -70,7 +70,7 @@ pub(super) fn show(
             if let Some(ms) = answered.staleness_ms {
                 headers.insert(&ATOLL_STALENESS_MS, HeaderValue::from(ms));
             }
-            // That there is nothing is an answer at this level too.
+            // A 404 is also a result obtained at this consistency level.
             let is_met = status.is_success() || status.is_redirection() || status == StatusCode::NOT_FOUND;
             if let Some(level) = level.filter(|_| is_met) {
                 headers.insert(&ATOLL_CONSISTENCY, HeaderValue::from_static(level.name()));
@@ -79,7 +79,7 @@ pub(super) fn show(
         }
     };
     if let Some(leader) = leader {
-        // A client that goes there next time saves the way from here.
+        // The client can save a hop by sending its next request to the leader.
         let leader = HeaderValue::from_str(leader.as_str());
         let leader = leader.expect("a node's name has only letters, digits and hyphens");
         response.headers_mut().insert(&ATOLL_LEADER, leader);
@@ -102,12 +102,12 @@ fn shown(
     }
 }
 
-/// A token as clients carry it.
+/// Encodes a session token as a header value.
 pub(crate) fn token_header(api: &Api, token: &SessionToken) -> HeaderValue {
     HeaderValue::try_from(api.region.session_text(token)).expect("base64 is visible ASCII")
 }
 
-/// What became of a write.
+/// Renders the result of a write.
 fn written(
     http: &HttpRequest<'_>,
     transaction: &Transaction,
@@ -144,7 +144,7 @@ fn written(
     if is_repeat {
         headers.insert(&IDEMPOTENT_REPLAYED, HeaderValue::from_static("true"));
     }
-    // The context has seen what was written, and nothing else that may be there.
+    // The context covers only the version just written, not any siblings.
     if http.endpoint.is_register() && policy != ConflictPolicy::Lww {
         let context = siblings::text_of(first.version);
         headers.insert(&ATOLL_CONTEXT, siblings::context_header(context));
@@ -156,25 +156,26 @@ fn version_header(version: Version) -> HeaderValue {
     HeaderValue::try_from(version.to_string()).expect("versions are hexadecimal digits and region names")
 }
 
-/// What was read, and under which conditions it is shown.
+/// The request and preconditions needed to render the result of a read.
 pub(crate) struct Read<'a> {
     api: &'a Api,
     request: &'a Request,
     conditions: &'a ReadConditions,
-    /// That of the namespace.
+    /// The namespace's conflict policy.
     pub(crate) policy: ConflictPolicy,
 }
 
 impl Read<'_> {
-    /// What has expired by then is hidden.
+    /// Returns the current time, used to hide expired values.
     pub(crate) fn now(&self) -> WallTime {
         self.api.settings.clock.now()
     }
 
-    /// Shows a row with its entity tag and version; 304 if the client has it already.
+    /// Adds a row's entity tag and version to its response, or returns 304 if `If-None-Match`
+    /// fails.
     ///
     /// # Errors
-    /// 412 where it is not what the client expects.
+    /// Returns 412 if `If-Match` fails.
     pub(crate) fn show(
         &self,
         tag: Option<&str>,
@@ -189,7 +190,7 @@ impl Read<'_> {
         Ok(response)
     }
 
-    /// The member or field, if it is one.
+    /// Returns the requested member or field, if any.
     pub(crate) fn part(&self) -> Option<&str> {
         match &self.request.action {
             Action::Get(row) => row.sub_key.as_ref().map(SubKey::as_str),
@@ -197,7 +198,7 @@ impl Read<'_> {
         }
     }
 
-    /// 404.
+    /// Returns a 404 problem for the requested row.
     pub(crate) fn missing(&self) -> Problem {
         let Action::Get(row) = &self.request.action else {
             return errors::mismatched();
@@ -215,28 +216,29 @@ impl Read<'_> {
 /// A page of keys of one type.
 #[derive(Debug, Serialize, ToSchema)]
 pub(crate) struct Keys {
-    /// In byte order.
+    /// The records, in byte order of their keys.
     keys: Vec<ListedRecord>,
-    /// What to pass as `after` for the next page; null at the end.
+    /// Cursor to pass as `after` for the next page; null on the last page.
     next: Option<String>,
 }
 
-/// A record in a listing. Of siblings the highest version counts.
+/// A record in a listing. For a register with siblings, describes the highest version.
 #[derive(Debug, Serialize, ToSchema)]
 struct ListedRecord {
-    /// Its key.
+    /// The record key.
     key: String,
-    /// The bytes of a register's value, the members of a set or the fields of a map; 0 of all others.
+    /// Value size in bytes for a register, member count for a set, or field count for a map; 0 for
+    /// other types.
     size: u64,
-    /// Of a register: as it was written.
+    /// The stored content type. Registers only.
     #[serde(skip_serializing_if = "Option::is_none")]
     content_type: Option<String>,
-    /// Of a register: its version, opaque, sortable as text.
+    /// An opaque version that sorts lexicographically. Registers only.
     #[serde(skip_serializing_if = "Option::is_none")]
     version: Option<String>,
 }
 
-/// Lists keys.
+/// Renders a page of keys.
 pub(crate) fn keys(_: &Read<'_>, answer: Answer) -> Result<Response<Body>, Problem> {
     let Answer::Keys(page) = answer else {
         return Err(errors::mismatched());

@@ -1,4 +1,5 @@
-//! Sets: members that come and go one by one; an add wins over a concurrent remove.
+//! Set endpoints. Members are added and removed independently, and an add wins over a concurrent
+//! remove.
 
 use std::collections::HashSet;
 
@@ -71,7 +72,7 @@ pub(super) const ENDPOINTS: &[Endpoint] = &[
     Endpoint::keys("/v1/data/{namespace}/sets", Set),
 ];
 
-/// Operations on a set, at most 1000.
+/// A set update of at most 1000 operations.
 #[derive(Debug, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 struct SetUpdate {
@@ -88,9 +89,9 @@ struct SetUpdate {
 /// A page of a set.
 #[derive(Debug, Serialize, ToSchema)]
 struct Members {
-    /// In byte order.
+    /// The members, in byte order.
     members: Vec<String>,
-    /// What to pass as `after` for the next page; null at the end.
+    /// Cursor to pass as `after` for the next page; null on the last page.
     next: Option<String>,
 }
 
@@ -101,10 +102,10 @@ struct Member<'a> {
     member: &'a str,
 }
 
-/// Members or fields of one list of a request, each once, in the order given.
+/// Parses a list of members or fields, removing duplicates and preserving order.
 ///
 /// # Errors
-/// 400 for lengths that are not valid, with the place in the list.
+/// Returns 400 with the index of an item whose length is invalid.
 pub(super) fn parts(list: &str, texts: &[String]) -> Result<Vec<SubKey>, Problem> {
     let mut seen = HashSet::with_capacity(texts.len());
     let texts = texts.iter().enumerate();

@@ -1,4 +1,4 @@
-//! Tests of sets over the surface.
+//! Tests of the set endpoints.
 
 use serde_json::json;
 
@@ -31,7 +31,7 @@ async fn sets_add_remove_and_list() {
         assert_eq!(server.json(POST, update.to_string()).await, told);
         assert_eq!(server.json(GET, "").await["members"], members);
     }
-    // What is both added and removed is in the set, also if it was not before.
+    // A member that is both added and removed ends up in the set, even if it was absent before.
     let both = json!({"add": ["a", "d"], "remove": ["a", "d"]}).to_string();
     server.json(POST, both).await;
     let members = json!(["a", "c", "d", "é"]);

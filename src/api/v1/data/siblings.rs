@@ -1,8 +1,8 @@
-//! Registers with several visible versions: the answer that shows them all. And the context, which says what a client has
-//! read, so that what it writes takes the place of that and of nothing else.
+//! Sibling responses and causal contexts for registers.
 //!
-//! The context is opaque to clients. It names hidden versions (deletes, expired ones) too: the client was shown that they
-//! hide, so what it writes back replaces them as well.
+//! A context lists the versions a client has read, so that its next write replaces exactly those
+//! versions. It is opaque to clients. It includes tombstones and expired versions, because the
+//! client has observed their effect and its write must replace them too.
 
 use axum::http::HeaderValue;
 use base64::Engine as _;
@@ -15,34 +15,35 @@ use crate::model::limits;
 use crate::model::record::Version;
 use crate::model::rows::{RegisterRow, RegisterVersion};
 
-/// The context of a register that holds nothing, since the value of a header cannot be empty everywhere.
+/// The context of an empty register. Not all HTTP implementations support empty header values.
 const NOTHING: &str = "-";
 
 /// The versions of a register that are in conflict.
 #[derive(Debug, Serialize, ToSchema)]
 pub(crate) struct Siblings {
-    /// Opaque: send it as `Atoll-Context` with the write that replaces exactly these.
+    /// Opaque causal context. Send it as `Atoll-Context` with a write to replace exactly these
+    /// versions.
     context: String,
-    /// Highest version first.
+    /// The conflicting versions, highest first.
     siblings: Vec<Sibling>,
 }
 
 /// One of several versions of a register.
 #[derive(Debug, Serialize, ToSchema)]
 struct Sibling {
-    /// Its version, opaque, sortable as text.
+    /// An opaque version that sorts lexicographically.
     version: String,
-    /// Where it was written.
+    /// The region that wrote this version.
     #[schema(example = "us-east")]
     region: String,
-    /// As it was given.
+    /// The stored content type.
     content_type: String,
-    /// The bytes.
+    /// The value, encoded in base64.
     value_base64: String,
 }
 
 impl Siblings {
-    /// The answer that shows `visible` of `row`.
+    /// Builds the response body for the `visible` versions of `row`.
     pub(crate) fn of(row: &RegisterRow, visible: &[(&RegisterVersion, &Content)]) -> Self {
         Self {
             context: context_of(row),
@@ -59,19 +60,19 @@ impl Siblings {
     }
 }
 
-/// The context of all that a register holds.
+/// Returns the context that covers every version of a register.
 pub(crate) fn context_of(row: &RegisterRow) -> String {
     text_of(row.versions().iter().map(RegisterVersion::version))
 }
 
-/// The context of whoever has seen these versions.
+/// Encodes `versions` as a context.
 pub(crate) fn text_of(versions: impl IntoIterator<Item = Version>) -> String {
     let versions = versions.into_iter().map(|version| version.to_string());
     let text = versions.collect::<Vec<_>>().join("+");
     if text.is_empty() { NOTHING.to_owned() } else { text }
 }
 
-/// The versions of a context; none when this store did not write it.
+/// Decodes a context. Returns `None` if it is malformed or has too many versions.
 pub(crate) fn parse_context(text: &str) -> Option<Vec<Version>> {
     if text == NOTHING {
         return Some(Vec::new());
@@ -81,7 +82,7 @@ pub(crate) fn parse_context(text: &str) -> Option<Vec<Version>> {
     (versions.len() <= limits::CONTEXT_VERSIONS_MAX).then_some(versions)
 }
 
-/// A context as a header.
+/// Converts a context to a header value.
 pub(crate) fn context_header(context: String) -> HeaderValue {
     HeaderValue::try_from(context).expect("versions are hexadecimal digits and region names")
 }

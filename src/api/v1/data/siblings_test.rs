@@ -1,4 +1,4 @@
-//! Tests of registers with several versions over the surface.
+//! Tests of registers with siblings through the HTTP API.
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
@@ -13,7 +13,7 @@ const GET: &str = "GET /v1/data/shop/registers/k";
 const PUT: &str = "PUT /v1/data/shop/registers/k";
 const DELETE: &str = "DELETE /v1/data/shop/registers/k";
 
-/// One where the namespace keeps siblings, and other regions have written this.
+/// Starts a node whose namespace keeps siblings, and applies the given writes from other regions.
 async fn siblings_of(others: &[(&str, Option<&'static str>)]) -> TestServer {
     let server = TestServer::start().await;
     let policy = r#"{"conflict_policy":"siblings","force":true}"#;
@@ -24,7 +24,7 @@ async fn siblings_of(others: &[(&str, Option<&'static str>)]) -> TestServer {
     server
 }
 
-/// Without text it is deleted.
+/// Applies a concurrent write from `region`. A `text` of `None` deletes the register.
 async fn write_elsewhere(server: &TestServer, region: &str, text: Option<&'static str>) {
     let content = text.map(|text| Content {
         content_type: "text/plain".to_owned(),
@@ -35,13 +35,13 @@ async fn write_elsewhere(server: &TestServer, region: &str, text: Option<&'stati
     server.remote_put(region, "k", policy, content).await;
 }
 
-/// Writes with the context of an answer.
+/// Writes with the causal context from an earlier response.
 async fn write_after(server: &TestServer, answer: &Answer, body: &'static str) -> Answer {
     let headers = [("Atoll-Context", answer.header("atoll-context"))];
     server.send(PUT, &headers, body).await.expect(204)
 }
 
-/// What is shown, highest version first.
+/// Returns the visible values, highest version first.
 async fn shown(server: &TestServer) -> Vec<String> {
     let read = server.call(GET).await;
     if read.status != 300 {
@@ -86,7 +86,7 @@ async fn siblings_are_all_shown_and_replaced_with_their_context() {
     let head = server.call("HEAD /v1/data/shop/registers/k").await.expect(300);
     assert_eq!(head.header("content-length"), read.body.len().to_string());
 
-    // A version that the client has not read stays beside what it writes back.
+    // A version that the client has not read survives as a sibling of the merged value.
     write_elsewhere(&server, "ap-south", Some("later")).await;
     let written = write_after(&server, &read, "merged").await;
     assert_eq!(
@@ -133,7 +133,7 @@ async fn of_two_who_edit_what_both_have_read_neither_overwrites_the_other() {
     let read = server.call(GET).await.expect(200);
     assert_eq!(merged.header("etag"), read.header("etag"));
 
-    // Who has written need not read again before the next write.
+    // A write returns a context, so the client can write again without reading.
     let next = write_after(&server, &merged, "ours 2").await;
     assert_eq!(shown(&server).await, ["ours 2"]);
     write_after(&server, &created, "late").await;

@@ -1,4 +1,4 @@
-//! What S3 answers, in XML, as far as commands use it; and what is sent in XML.
+//! The S3 XML request and response bodies that the CLI uses.
 
 use std::borrow::Cow;
 
@@ -21,14 +21,14 @@ pub(crate) struct ObjectsPage {
 }
 
 impl ObjectsPage {
-    /// Where the next one begins; none if this is the last.
+    /// Returns the continuation token, or `None` on the last page.
     pub(crate) fn next(&self) -> Option<&str> {
         let next = self.next_continuation_token.as_deref();
         next.filter(|_| self.is_truncated)
     }
 }
 
-/// An object of a listing.
+/// An object in a listing.
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(rename_all(deserialize = "PascalCase"))]
 pub(crate) struct ListedObject {
@@ -40,7 +40,7 @@ pub(crate) struct ListedObject {
     pub(crate) etag: String,
 }
 
-/// What several keys have in common.
+/// A prefix that groups keys in a delimited listing.
 #[derive(Debug, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 pub(crate) struct CommonPrefix {
@@ -48,7 +48,7 @@ pub(crate) struct CommonPrefix {
     pub(crate) prefix: String,
 }
 
-/// Names in listings are encoded as in forms: XML could not hold all of them.
+/// Decodes a form-encoded name. Listings encode names because XML cannot represent every character.
 fn decoded<'de, D: Deserializer<'de>>(deserializer: D) -> Result<String, D::Error> {
     let text = String::deserialize(deserializer)?.replace('+', " ");
     Ok(percent_decode_str(&text).decode_utf8_lossy().into_owned())
@@ -75,7 +75,7 @@ pub(crate) struct Bucket {
     pub(crate) creation_date: Option<String>,
 }
 
-/// Whether a bucket keeps old versions: `Enabled`, `Suspended`, or never.
+/// The versioning state of a bucket: `Enabled`, `Suspended`, or `None` if never configured.
 #[derive(Debug, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 pub(super) struct Versioning {
@@ -97,7 +97,7 @@ pub(super) struct Upload {
     pub(super) upload_id: String,
 }
 
-/// An upload that was begun.
+/// The response to `CreateMultipartUpload`.
 #[derive(Debug, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 pub(super) struct BegunUpload {
@@ -113,7 +113,7 @@ pub(super) struct PartsPage {
     pub(super) is_truncated: bool,
 }
 
-/// A part of an upload that is there.
+/// An uploaded part of a multipart upload.
 #[derive(Debug, Clone, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 pub(crate) struct Part {
@@ -121,12 +121,12 @@ pub(crate) struct Part {
     pub(crate) number: u32,
     #[serde(rename = "ETag")]
     pub(crate) etag: String,
-    /// CRC-64/NVME; none of parts that were sent without it.
+    /// CRC-64/NVME checksum, or `None` if the part was uploaded without one.
     #[serde(rename = "ChecksumCRC64NVME")]
     pub(crate) checksum: Option<String>,
 }
 
-/// Why something was not done.
+/// An S3 error response.
 #[derive(Debug, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 pub(super) struct Refusal {
@@ -135,7 +135,7 @@ pub(super) struct Refusal {
     pub(super) message: String,
 }
 
-/// What completes an upload.
+/// Builds the body of a `CompleteMultipartUpload` request.
 pub(super) fn completion(parts: &[Part]) -> String {
     let parts = parts.iter().map(|part| {
         let checksum = part.checksum.as_ref();
@@ -149,14 +149,14 @@ pub(super) fn completion(parts: &[Part]) -> String {
     format!("<CompleteMultipartUpload>{parts}</CompleteMultipartUpload>")
 }
 
-/// Where a bucket is to be at home.
+/// Builds a `CreateBucket` body that sets the home region.
 pub(super) fn location(region: RegionId) -> String {
     format!(
         "<CreateBucketConfiguration><LocationConstraint>{region}</LocationConstraint></CreateBucketConfiguration>"
     )
 }
 
-/// What makes a bucket keep old versions, or not any more.
+/// Builds the body of a `PutBucketVersioning` request.
 pub(super) fn versioning(is_enabled: bool) -> String {
     let status = if is_enabled { "Enabled" } else { "Suspended" };
     format!("<VersioningConfiguration><Status>{status}</Status></VersioningConfiguration>")

@@ -1,4 +1,5 @@
-//! What is used of S3, as typed calls to one node: buckets, objects, and their [`uploads`] in parts.
+//! A typed client for the subset of S3 that the CLI uses: buckets, objects and multipart
+//! [`uploads`].
 
 mod answers;
 pub(crate) mod signature;
@@ -26,21 +27,21 @@ use answers::{Buckets, Refusal, Versioning};
 
 pub(crate) use answers::{Bucket, ObjectsPage, Part};
 
-/// The checksum that goes with all bytes, and that S3 has where clients send none.
+/// Checksum header sent with all uploads. CRC-64/NVME is also the S3 default.
 pub(crate) const CHECKSUM: HeaderName = HeaderName::from_static("x-amz-checksum-crc64nvme");
 
-/// What shows how far a request is.
+/// Optional counter of bytes transferred, for progress reporting.
 pub(crate) type Passed = Option<Arc<AtomicU64>>;
 
-/// An object, or those whose keys begin so: `BUCKET/KEY`.
+/// An object or key prefix, written as `BUCKET/KEY`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct ObjectName {
     pub(crate) bucket: String,
-    /// Empty for the bucket.
+    /// Empty if the name refers to the whole bucket.
     pub(crate) key: String,
 }
 
-/// A text that names no object.
+/// Error for a malformed object name.
 #[derive(Debug, Clone, thiserror::Error)]
 #[error("{0:?} is not a valid object name: use BUCKET/KEY")]
 pub(crate) struct ObjectNameError(String);
@@ -48,7 +49,7 @@ pub(crate) struct ObjectNameError(String);
 impl FromStr for ObjectName {
     type Err = ObjectNameError;
 
-    /// Also as other tools write it: `s3://BUCKET/KEY`.
+    /// Parses `BUCKET/KEY` or `s3://BUCKET/KEY`.
     fn from_str(text: &str) -> Result<Self, ObjectNameError> {
         let name = text.strip_prefix("s3://").unwrap_or(text);
         let (bucket, key) = name.split_once('/').unwrap_or((name, ""));
@@ -68,7 +69,7 @@ impl fmt::Display for ObjectName {
     }
 }
 
-/// What is said of an object without its bytes.
+/// Object metadata returned by `HeadObject`.
 #[derive(Debug, Clone)]
 pub(crate) struct ObjectHead {
     pub(crate) size: u64,
@@ -76,11 +77,11 @@ pub(crate) struct ObjectHead {
     pub(crate) headers: HeaderMap,
 }
 
-/// What goes with the bytes of an object.
+/// Options for uploading an object.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct ObjectOptions {
     pub(crate) content_type: Option<String>,
-    /// Only if there is no such object in any region.
+    /// Write only if the object does not exist in any region.
     pub(crate) is_new: bool,
 }
 
@@ -90,7 +91,7 @@ impl ObjectOptions {
     }
 }
 
-/// Calls to the S3 of one node.
+/// A client for one node's S3 endpoint.
 #[derive(Debug, Clone)]
 pub(crate) struct S3Client {
     client: Client,
@@ -112,7 +113,8 @@ impl S3Client {
         Ok(told.buckets.bucket)
     }
 
-    /// Makes a bucket, for whose conditions a region decides: that which is asked, if none is named.
+    /// Creates a bucket. `home` is the region that executes conditional writes, and defaults to the
+    /// region that receives this request.
     pub(crate) async fn create_bucket(&self, name: &str, home: Option<RegionId>) -> Result<(), ClientError> {
         let mut request = Request::new(Method::PUT, RequestPath::of_object(name, ""));
         request.body = home.map_or_else(String::new, answers::location).into();
@@ -126,7 +128,7 @@ impl S3Client {
         Ok(())
     }
 
-    /// Whether a bucket keeps old versions; none if it never has.
+    /// Returns the versioning state of a bucket, or `None` if it was never configured.
     pub(crate) async fn versioning(&self, bucket: &str) -> Result<Option<String>, ClientError> {
         let path = RequestPath::of_object(bucket, "").query("versioning", "");
         let request = Request::new(Method::GET, path);
@@ -143,7 +145,8 @@ impl S3Client {
         Ok(())
     }
 
-    /// A page of the objects whose keys begin so. What they have in common up to the delimiter behind that is one entry.
+    /// Fetches one page of the objects under a prefix. Keys that contain `delimiter` after the
+    /// prefix are grouped into common prefixes.
     pub(crate) async fn objects_page(
         &self,
         place: &ObjectName,
@@ -165,7 +168,7 @@ impl S3Client {
         Ok(page)
     }
 
-    /// What is said of an object; none if it is not there.
+    /// Returns an object's metadata, or `None` if it does not exist.
     pub(crate) async fn head(&self, object: &ObjectName) -> Result<Option<ObjectHead>, ClientError> {
         let path = RequestPath::of_object(&object.bucket, &object.key);
         let mut request = Request::new(Method::HEAD, path);
@@ -188,7 +191,7 @@ impl S3Client {
         }))
     }
 
-    /// Some bytes of an object, if it is still the one with this entity tag.
+    /// Reads a byte range of an object. Fails if the object no longer matches `etag`.
     pub(crate) async fn get_range(
         &self,
         object: &ObjectName,
@@ -211,7 +214,7 @@ impl S3Client {
         Ok(answer.body)
     }
 
-    /// Writes an object; gives its entity tag.
+    /// Writes an object and returns its entity tag.
     pub(crate) async fn put(
         &self,
         object: &ObjectName,
@@ -234,7 +237,7 @@ impl S3Client {
         Ok(answer.header(ETAG.as_str()).unwrap_or_default())
     }
 
-    /// Copies an object inside the store.
+    /// Copies an object on the server side.
     pub(crate) async fn copy(&self, from: &ObjectName, to: &ObjectName) -> Result<(), ClientError> {
         let mut request = Request::new(Method::PUT, RequestPath::of_object(&to.bucket, &to.key));
         let source = RequestPath::of_object(&from.bucket, &from.key).to_string();
@@ -251,18 +254,19 @@ impl S3Client {
         Ok(())
     }
 
-    /// Sends a request, and reads the XML of the answer.
+    /// Sends a request and parses the XML response.
     async fn ask<T: DeserializeOwned>(&self, request: Request, what: What<'_>) -> Result<T, ClientError> {
         let answer = self.send(request, 0, what).await?;
         parse(&answer.body).map_err(|error| self.client.contract_error(error, what))
     }
 
-    /// Signs and sends a request. `size` is that of the answer, where it is large.
+    /// Signs and sends a request. `size` is the expected size of a large response, which extends
+    /// the timeout.
     async fn send(&self, mut request: Request, size: u64, what: What<'_>) -> Result<Answer, ClientError> {
         let base = &self.client.base;
         insert_header(&mut request.headers, HOST, Some(&base.authority()))?;
         let payload = match base.is_https() {
-            // Nobody on the way can change it, and it has a checksum against accidents.
+            // TLS prevents tampering, and the checksum detects accidental corruption.
             true => signature::UNSIGNED.to_owned(),
             false => signature::hash(&request.body),
         };
@@ -273,7 +277,8 @@ impl S3Client {
         request.timeout = Some(limits::OBJECT_TIMEOUT + Duration::from_secs(seconds));
         let is_read = request.method == Method::GET;
         let answer = self.client.exchange(request, what).await?;
-        // What takes long is answered before it is known how it ends, so that nobody gives up.
+        // Long-running operations send 200 early to avoid timeouts, and report failures in the
+        // body.
         let has_failed_late = || !is_read && answer.body.windows(7).any(|window| window == b"<Error>");
         if answer.status.is_success() && !has_failed_late() {
             return Ok(answer);
@@ -291,7 +296,7 @@ fn parse<T: DeserializeOwned>(body: &[u8]) -> Result<T, String> {
     quick_xml::de::from_str(text).map_err(|error| error.to_string())
 }
 
-/// Why something was refused. Answers to HEAD have only their status.
+/// Parses an S3 error response. Responses to HEAD have only a status.
 fn problem(status: StatusCode, body: &[u8]) -> Problem {
     match parse::<Refusal>(body) {
         Ok(refusal) => Problem::new(status.as_u16(), refusal.code, refusal.message),

@@ -1,5 +1,7 @@
-//! Signature Version 4 of AWS, which proves who asks without sending the secret
-//! (<https://docs.aws.amazon.com/AmazonS3/latest/API/sig-v4-header-based-auth.html>). Pure.
+//! AWS Signature Version 4, which authenticates requests without sending the secret. Performs no
+//! I/O.
+//!
+//! See <https://docs.aws.amazon.com/AmazonS3/latest/API/sig-v4-header-based-auth.html>.
 
 use std::collections::BTreeMap;
 use std::time::SystemTime;
@@ -9,14 +11,14 @@ use ring::{digest, hmac};
 
 use crate::wire::hex;
 
-/// Clients have to name one. Which it is means nothing to a node.
+/// The signing region. The protocol requires one, but nodes accept any value.
 const REGION: &str = "us-east-1";
 
-/// In place of the hash of a body that is not signed.
+/// Placeholder for the hash of an unsigned body.
 pub(crate) const UNSIGNED: &str = "UNSIGNED-PAYLOAD";
 
-/// Signs a request with all its headers, among which has to be that of the host. `target` is its path and query, as they are sent.
-/// `payload` is the hash of its body, or [`UNSIGNED`].
+/// Signs a request and all of its headers, which must include `Host`. `target` is the encoded path
+/// and query. `payload` is the hash of the body, or [`UNSIGNED`].
 pub(crate) fn sign(
     (method, target): (&str, &str),
     headers: &mut HeaderMap,
@@ -68,7 +70,7 @@ pub(crate) fn sign(
     headers.insert(AUTHORIZATION, shown);
 }
 
-/// The SHA-256 of some bytes, as text.
+/// Returns the hex-encoded SHA-256 of `bytes`.
 pub(super) fn hash(bytes: &[u8]) -> String {
     hex::encode(digest::digest(&digest::SHA256, bytes).as_ref())
 }
@@ -87,7 +89,7 @@ mod tests {
     use super::*;
     use crate::cli::client::RequestPath;
 
-    /// The examples of the documentation.
+    /// Uses the examples from the AWS documentation.
     #[test]
     fn signatures_are_those_that_the_documentation_has() {
         let key = ("AKIAIOSFODNN7EXAMPLE", "wJalrXUtnFEMI/K7MDENG/bPxRfiCYEXAMPLEKEY");
@@ -115,7 +117,7 @@ mod tests {
             if let Some(range) = range {
                 headers.insert(RANGE, HeaderValue::from_static(range));
             }
-            // The 24th of May 2013.
+            // 2013-05-24T00:00:00Z.
             let now = UNIX_EPOCH + Duration::from_secs(1_369_353_600);
             sign(("GET", &path.to_string()), &mut headers, key, &hash(b""), now);
             let shown = headers[AUTHORIZATION].to_str().unwrap();

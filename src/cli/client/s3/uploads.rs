@@ -1,4 +1,4 @@
-//! Objects that are sent in parts.
+//! Client methods for multipart uploads.
 
 use bytes::Bytes;
 use hyper::Method;
@@ -12,7 +12,7 @@ use crate::model::limits::UPLOAD_PARTS_MAX;
 const CHECKSUM_TYPE: HeaderName = HeaderName::from_static("x-amz-checksum-type");
 
 impl S3Client {
-    /// Uploads of an object that were begun and not completed.
+    /// Returns the IDs of an object's incomplete multipart uploads.
     pub(crate) async fn uploads(&self, object: &ObjectName) -> Result<Vec<String>, ClientError> {
         let path = RequestPath::of_object(&object.bucket, "")
             .query("uploads", "")
@@ -43,7 +43,7 @@ impl S3Client {
         Ok(self.ask::<BegunUpload>(request, &what).await?.upload_id)
     }
 
-    /// The parts of an upload that are there.
+    /// Lists the parts uploaded so far.
     pub(crate) async fn parts(&self, object: &ObjectName, upload: &str) -> Result<Vec<Part>, ClientError> {
         let mut parts: Vec<Part> = Vec::new();
         loop {
@@ -53,7 +53,7 @@ impl S3Client {
                 .query_optional("part-number-marker", last.as_deref());
             let what = || format!("list the parts of {object}");
             let page: PartsPage = self.ask(Request::new(Method::GET, path), &what).await?;
-            // An empty page is the last one, whatever it says.
+            // Treat an empty page as the last one, even if it is marked as truncated.
             let is_last = !page.is_truncated || page.part.is_empty();
             parts.extend(page.part);
             if is_last || parts.len() >= UPLOAD_PARTS_MAX {
@@ -62,7 +62,7 @@ impl S3Client {
         }
     }
 
-    /// Writes a part of an upload; gives its entity tag.
+    /// Uploads a part and returns its entity tag.
     pub(crate) async fn put_part(
         &self,
         object: &ObjectName,
@@ -85,7 +85,7 @@ impl S3Client {
         })
     }
 
-    /// Makes an object of parts, whose bytes together have this checksum.
+    /// Completes a multipart upload. `checksum` covers the whole object.
     pub(crate) async fn complete_upload(
         &self,
         object: &ObjectName,

@@ -1,29 +1,30 @@
-//! Reads one answer at a time from what a connection has received. Bodies are counted, not kept.
+//! Incremental HTTP response parser for the benchmark client. Bodies are counted and discarded.
 
-/// Headers that an answer may have; Atoll's have about ten.
+/// Maximum number of response headers. Atoll sends about ten.
 const HEADERS_MAX: usize = 48;
-/// Bytes that are read at a time, and that the head of an answer may have. Long answers take few system calls, and stay in the processor's cache.
+/// Read buffer size, which also limits the response head. Large enough to read long responses in
+/// few system calls, and small enough to stay in the CPU cache.
 const BUFFER_BYTES: usize = 64 * 1024;
 
-/// Why a connection cannot be used on.
+/// A response error that makes the connection unusable.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub(super) enum AnswerError {
-    /// No HTTP/1.1.
+    /// The response is not valid HTTP/1.1.
     #[error("the response is not valid HTTP/1.1: {0}")]
     Malformed(String),
-    /// No length in front: this client has no use for pieces.
+    /// The response has no `Content-Length`. Chunked encoding is not supported.
     #[error("the response has no Content-Length, which this client requires")]
     Unbounded,
 }
 
-/// What is received on one connection.
+/// Receive state of one connection.
 #[derive(Debug)]
 pub(super) struct Receiver {
     buffer: Vec<u8>,
     filled: usize,
-    /// Of an answer whose head is read: its status, and how much of its body is still to come.
+    /// Status and remaining body length of a response whose head has been parsed.
     open: Option<(u16, usize)>,
-    /// Bytes of the answer that came with its head.
+    /// Number of bytes buffered when the head was parsed, including any body bytes.
     head_bytes: usize,
 }
 
@@ -37,16 +38,16 @@ impl Receiver {
         }
     }
 
-    /// Where the next bytes go.
+    /// Returns the buffer for the next read.
     pub(super) fn room(&mut self) -> &mut [u8] {
         if self.open.is_some() {
-            // The body: nobody looks at it.
+            // The body is discarded, so the whole buffer can be reused.
             return &mut self.buffer;
         }
         &mut self.buffer[self.filled..]
     }
 
-    /// So many bytes were put there; gives the status of the answer that they complete.
+    /// Processes `bytes` newly read bytes. Returns the status if they complete a response.
     pub(super) fn received(&mut self, bytes: usize) -> Result<Option<u16>, AnswerError> {
         if let Some((status, left)) = self.open {
             let left = left.checked_sub(bytes).ok_or_else(too_much)?;
@@ -66,7 +67,7 @@ impl Receiver {
         Ok((left == 0).then_some(status))
     }
 
-    /// What of the body of a short answer came with its head, for people.
+    /// Returns the start of a short response's body, as received with its head, for error messages.
     pub(super) fn text(&self) -> String {
         let text = String::from_utf8_lossy(&self.buffer[..self.head_bytes]);
         let body = text.split_once("\r\n\r\n").map_or("", |(_, body)| body);
@@ -78,7 +79,8 @@ fn too_much() -> AnswerError {
     AnswerError::Malformed("the body is longer than its declared length".to_owned())
 }
 
-/// The status of an answer and its length with the head, once that is whole.
+/// Returns the status and total length of a response, including the head, or `None` if the head is
+/// incomplete.
 pub(super) fn head(bytes: &[u8]) -> Result<Option<(u16, usize)>, AnswerError> {
     let mut headers = [httparse::EMPTY_HEADER; HEADERS_MAX];
     let mut answer = httparse::Response::new(&mut headers);
@@ -104,7 +106,7 @@ pub(super) fn head(bytes: &[u8]) -> Result<Option<(u16, usize)>, AnswerError> {
 mod tests {
     use super::*;
 
-    /// What comes of an answer that arrives in pieces of a size.
+    /// Feeds a response to a receiver in fixed-size pieces and returns the parsed statuses.
     fn receive(answer: &[u8], piece_bytes: usize) -> Result<Vec<u16>, AnswerError> {
         let (mut receiver, mut statuses) = (Receiver::new(), Vec::new());
         for piece in answer.chunks(piece_bytes) {

@@ -1,9 +1,12 @@
-//! Connections, and when each gets its next request. One thread, non-blocking sockets and one `epoll` for all of them: for a
-//! request two system calls and a share of a third, so that what is measured is the other side.
+//! Schedules benchmark requests across connections.
 //!
-//! - Closed loop: each connection sends when it has its answer.
-//! - Open loop: requests are due at a fixed rate, whatever the answers do, and their latency counts from when they were due.
-//!   A node that pauses is so charged for all that would have come meanwhile (no coordinated omission).
+//! A single thread drives non-blocking sockets with one `epoll` instance. Each request costs two
+//! system calls plus a share of a third, which keeps client overhead out of the results.
+//!
+//! In a closed loop, each connection sends its next request as soon as it receives a response. In
+//! an open loop, requests are scheduled at a fixed rate and latency is measured from the scheduled
+//! time. A server pause therefore counts against every request due during it, which avoids
+//! coordinated omission.
 
 use std::collections::VecDeque;
 use std::io::{ErrorKind, IoSlice, Read as _, Write as _};
@@ -21,22 +24,22 @@ use super::tally::Tally;
 use super::workload::Workload;
 use crate::cli::error::CliError;
 
-/// How long answers are waited for when nothing more is sent.
+/// Time to wait for outstanding responses at the end of a run.
 const GRACE: Duration = Duration::from_secs(10);
 
-/// How much is sent, and when.
+/// The load and timing of a benchmark run.
 #[derive(Debug, Clone)]
 pub(super) struct Plan {
-    /// Where to; connections are spread over them.
+    /// Target nodes. Connections are distributed round-robin.
     pub(super) endpoints: Vec<Target>,
     pub(super) connections: u16,
-    /// Requests for each second; none for a closed loop.
+    /// Requests per second, or `None` for a closed loop.
     pub(super) rate: Option<f64>,
-    /// What begins earlier is not counted.
+    /// Initial period whose requests are excluded from the results.
     pub(super) warm_up: Duration,
-    /// How long requests are begun after that.
+    /// Length of the measured period after the warm-up.
     pub(super) duration: Duration,
-    /// After so many none is begun any more.
+    /// Maximum number of requests to start.
     pub(super) requests_max: u64,
 }
 
@@ -44,7 +47,7 @@ struct Connection {
     stream: Stream,
     receiver: Receiver,
     request: Request,
-    /// When the request was due.
+    /// Scheduled send time of the current request.
     due: Instant,
 }
 
@@ -57,7 +60,7 @@ pub(super) struct Driver<'a> {
     idle: VecDeque<usize>,
     begun: u64,
     tally: Tally,
-    /// Answers so far, for whoever shows the progress.
+    /// Number of responses so far, shared with the progress display.
     answered: &'a AtomicU64,
 }
 
@@ -77,7 +80,7 @@ impl<'a> Driver<'a> {
             let open = || -> std::io::Result<Stream> {
                 let stream = Stream::connect(endpoint)?;
                 stream.socket().set_nonblocking(true)?;
-                // Edges: a socket says once that it has something, and is then read until it has nothing.
+                // Edge-triggered: readiness is reported once, so the socket must then be drained.
                 let flags = epoll::EventFlags::IN | epoll::EventFlags::OUT | epoll::EventFlags::ET;
                 epoll::add(&events, stream.socket(), epoll::EventData::new_u64(number), flags)?;
                 Ok(stream)
@@ -116,7 +119,7 @@ impl<'a> Driver<'a> {
             if is_over && (self.idle.len() == self.connections.len() || now >= end + GRACE) {
                 break;
             }
-            // What is due while all connections are busy is sent when one has its answer.
+            // If all connections are busy, due requests are sent when a response frees one.
             let next = match pace.next_due() {
                 Some(due) if !self.idle.is_empty() && !is_over => due.min(end),
                 _ if is_over => end + GRACE,
@@ -126,7 +129,7 @@ impl<'a> Driver<'a> {
             for event in events.drain(..) {
                 let number = usize::try_from(event.data.u64()).expect("the event data is a connection index");
                 if self.handle(number)? {
-                    // At once: nobody else may be ready for a while.
+                    // Send immediately, since the next event may not arrive for a while.
                     self.send_due(&mut pace, Instant::now(), end)?;
                 }
             }
@@ -134,7 +137,8 @@ impl<'a> Driver<'a> {
         }
         let unanswered = self.connections.len() - self.idle.len();
         self.tally.end(unanswered as u64);
-        // Of an open loop: what was due and never sent has waited for that long at least.
+        // In an open loop, requests that were due but never sent have waited at least until the
+        // end.
         while let Some(due) = pace.take_overdue(end, self.begun, self.plan.requests_max) {
             self.begun += 1;
             self.tally.record_unsent(due, end);
@@ -142,8 +146,8 @@ impl<'a> Driver<'a> {
         Ok(self.tally)
     }
 
-    /// Waits for answers, up to a time. The waiting of `epoll` counts in whole milliseconds, too coarse for when requests are
-    /// due; that of `poll` does not.
+    /// Waits up to `time` for socket events. Open-loop runs wait in `poll`, because the millisecond
+    /// resolution of `epoll` is too coarse for scheduling requests.
     fn wait(&self, events: &mut Vec<epoll::Event>, time: Duration) -> Result<(), CliError> {
         let is_timed = self.plan.rate.is_some();
         let waited = if is_timed {
@@ -168,7 +172,7 @@ impl<'a> Driver<'a> {
         }
     }
 
-    /// Begins what is due, as far as connections are free.
+    /// Starts due requests on idle connections.
     fn send_due(&mut self, pace: &mut Pace, now: Instant, end: Instant) -> Result<(), CliError> {
         while !self.idle.is_empty() && now < end && self.begun < self.plan.requests_max {
             let Some(due) = pace.take(now) else { break };
@@ -184,7 +188,7 @@ impl<'a> Driver<'a> {
         Ok(())
     }
 
-    /// Goes on with a connection that can be read or written; whether it has its answer.
+    /// Handles a readiness event. Returns whether the connection completed a response.
     fn handle(&mut self, number: usize) -> Result<bool, CliError> {
         let connection = &mut self.connections[number];
         connection
@@ -218,7 +222,8 @@ impl<'a> Driver<'a> {
                 self.idle.push_back(number);
                 is_done = true;
             }
-            // There is no more now: to ask for it would be another system call for each answer.
+            // The socket is drained. Reading until `WouldBlock` would cost an extra system call per
+            // response.
             if bytes < room_bytes && connection.stream.is_drained() {
                 break;
             }
@@ -228,7 +233,7 @@ impl<'a> Driver<'a> {
 }
 
 impl Connection {
-    /// Sends as much of the request as the socket takes.
+    /// Writes as much of the request as the socket accepts.
     fn send(&mut self, pool: &Pool) -> std::io::Result<()> {
         while !self.request.is_sent() {
             let rest = self.request.rest(pool).map(IoSlice::new);
@@ -244,10 +249,10 @@ impl Connection {
     }
 }
 
-/// When requests are due.
+/// The request schedule.
 struct Pace {
     next: Instant,
-    /// None in a closed loop, where one is due whenever a connection is free.
+    /// `None` in a closed loop, where a request is due whenever a connection is idle.
     interval: Option<Duration>,
 }
 
@@ -259,17 +264,18 @@ impl Pace {
         }
     }
 
-    /// When the next one is due, if that is known.
+    /// Returns the next scheduled time, or `None` in a closed loop.
     fn next_due(&self) -> Option<Instant> {
         self.interval.map(|_| self.next)
     }
 
-    /// The time from which the next request counts, if it is due.
+    /// Advances the schedule if a request is due, and returns the time its latency is measured
+    /// from.
     fn take(&mut self, now: Instant) -> Option<Instant> {
         let Some(interval) = self.interval else {
             return Some(now);
         };
-        // `<=`: due is due.
+        // A request scheduled for exactly `now` is due.
         (self.next <= now).then(|| {
             let due = self.next;
             self.next += interval;
@@ -277,7 +283,7 @@ impl Pace {
         })
     }
 
-    /// A request that was due before the end and never begun.
+    /// Returns the scheduled time of the next request that was due before `end` but never started.
     fn take_overdue(&mut self, end: Instant, begun: u64, requests_max: u64) -> Option<Instant> {
         let is_open = self.interval.is_some() && begun < requests_max && self.next < end;
         if is_open { self.take(end) } else { None }

@@ -1,4 +1,5 @@
-//! Loads against fake nodes: all requests arrive once, whatever their size, and pauses are charged in an open loop.
+//! Tests of the benchmark driver against fake nodes: every request arrives once regardless of size,
+//! and open-loop latency includes server pauses.
 
 use std::net::TcpListener;
 use std::sync::Arc;
@@ -15,12 +16,13 @@ use super::*;
 use crate::cli::fake_node;
 use crate::transport::https::test_certificate::TestCertificate;
 
-/// What a load gives against a node that counts bytes of bodies, and pauses once at its 10th request.
+/// Runs a workload against a node that pauses on its 10th request. Returns the summary and the
+/// number of body bytes that the node received.
 async fn load(mix: Mix, value_bytes: usize, pause: Duration, plan: Plan) -> (Summary, u64) {
     load_over(None, mix, value_bytes, pause, plan).await
 }
 
-/// The same over HTTPS where there is a certificate.
+/// Like `load`, but uses HTTPS if a certificate is given.
 async fn load_over(
     certificate: Option<&TestCertificate>,
     mix: Mix,
@@ -133,7 +135,7 @@ fn an_answer_before_the_end_of_a_request_is_shown() {
         connections: 1,
         ..plan(None, 1)
     };
-    // More than sockets hold.
+    // The request is larger than the socket buffers.
     let target = Target { address, tls: None };
     let error = drive(target, Mix::PutObject, 256 * 1024 * 1024, &one).unwrap_err();
     assert!(error.to_string().ends_with("507: no space"), "{error}");
@@ -161,7 +163,7 @@ async fn a_pause_is_charged_for_all_that_was_due_meanwhile() {
         connections: 1,
         ..plan(Some(200.0), 100)
     };
-    // 100 requests within half a second, of which those of 300 ms wait.
+    // 100 requests are scheduled over 500 ms. Those due during the 300 ms pause are delayed.
     let (summary, _) = load(Mix::Put, 10, Duration::from_millis(300), one).await;
     let summary = serde_json::to_value(&summary).unwrap();
     assert_eq!(summary["requests"], 100);

@@ -1,5 +1,5 @@
-//! What nothing on this machine can be faster than: HTTP without a store, a store without HTTP, and the machine when it stands
-//! still.
+//! Baselines that bound Atoll's performance on this machine: HTTP without storage, storage without
+//! HTTP, and scheduling pauses.
 
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
@@ -23,43 +23,43 @@ use crate::storage::{RocksConfig, RocksStore};
 use crate::wire::keys::log::LogKey;
 use crate::wire::keys::row::RowKey;
 
-/// How long a sleep is that is to show pauses.
+/// Duration of each sleep when measuring pauses.
 const SLEEP: Duration = Duration::from_millis(1);
 
-/// A floor.
+/// A baseline benchmark.
 #[derive(Debug, Subcommand)]
 pub(super) enum Floor {
-    /// Serve a handler that takes bodies and does nothing, until it is killed; `atoll bench` measures it
+    /// Run an HTTP server that discards request bodies until killed, as a target for `atoll bench`
     Http {
-        /// Where it listens
+        /// Address to listen on
         #[arg(long, default_value = "127.0.0.1:8199")]
         listen: String,
     },
-    /// Write groups into an empty store, each with one fsync, from one thread
+    /// Measure single-threaded group commits to an empty store, with one fsync per group
     Commit {
-        /// A folder that does not exist yet; it stays
+        /// Directory for the store; must not exist, and is not removed afterwards
         #[arg(long, value_name = "DIR")]
         data: PathBuf,
         /// Writes in each group
         #[arg(long, value_name = "N", default_value_t = 64, value_parser = clap::value_parser!(u64).range(1..))]
         group: u64,
-        /// Size of the values
+        /// Value size in bytes
         #[arg(long, value_name = "N", default_value_t = 256)]
         value_bytes: usize,
-        /// For how long
+        /// Duration in seconds
         #[arg(long, value_name = "N", default_value_t = 5)]
         seconds: u64,
     },
-    /// Sleep for a millisecond again and again, and say how much longer it took: with `chrt -f 50` in front, for as long as the
-    /// machine stood still, which many virtual ones do for want of a processor
+    /// Measure how late repeated 1 ms sleeps wake up. Under `chrt -f 50`, this shows whole-machine
+    /// stalls such as CPU steal on virtual machines
     Pauses {
-        /// For how long
+        /// Duration in seconds
         #[arg(long, value_name = "N", default_value_t = 5)]
         seconds: u64,
     },
 }
 
-/// Runs one.
+/// Runs a baseline benchmark.
 pub(super) async fn run(floor: Floor, context: &mut Context) -> Result<Outcome, CliError> {
     match floor {
         Floor::Http { listen } => serve(&listen).await?,
@@ -102,20 +102,21 @@ async fn serve(listen: &str) -> Result<(), CliError> {
         source,
     };
     let listener = TcpListener::bind(listen).await.map_err(failed)?;
-    // As the node has it.
+    // Match the node's socket options.
     let listener = listener.tap_io(|stream| drop(stream.set_nodelay(true)));
     let router = Router::new().fallback(take);
     axum::serve(listener, router).await.map_err(failed)
 }
 
-/// What came of it.
+/// Measured commit throughput.
 #[derive(Debug, Serialize)]
 struct Rates {
     rate_per_second: f64,
     groups_per_second: f64,
 }
 
-/// For each write the least that a replicating store must write: an entry of its log, and the row.
+/// Measures commit throughput with the minimum that a replicated store must write: one log entry
+/// and one row per write.
 fn commit(data: &Path, group: u64, value_bytes: usize, time: Duration) -> Result<Rates, CliError> {
     if data.exists() {
         return Err(CliError::Usage(format!(
@@ -154,10 +155,10 @@ fn commit(data: &Path, group: u64, value_bytes: usize, time: Duration) -> Result
     })
 }
 
-/// How late a thread woke that only slept.
+/// Wake-up latency of an otherwise idle thread.
 #[derive(Debug, Serialize)]
 struct Pauses {
-    /// Of moments, not of sleeps: during a long pause a thread would have slept many times.
+    /// Weighted by time rather than by sleep count, since a long pause displaces many sleeps.
     p99_ms: f64,
     max_ms: f64,
 }
@@ -177,7 +178,7 @@ impl Pauses {
     fn of(late: Vec<Duration>) -> Self {
         let mut moments: Vec<Duration> = Vec::new();
         for mut left in late {
-            // What was due in each further millisecond waited for that much less.
+            // Correct for coordinated omission: add a sample for each sleep displaced by the pause.
             moments.push(left);
             while left > SLEEP {
                 left -= SLEEP;

@@ -1,31 +1,31 @@
-//! Which key comes next: evenly spread, popular ones more often, or one after the other.
+//! Key distributions for benchmarks: uniform, Zipfian and sequential.
 
 use clap::ValueEnum;
 
 use crate::ports::entropy::{Entropy as _, SeededEntropy};
 
-/// How often each key comes.
+/// The distribution of key accesses.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub(super) enum Distribution {
-    /// All alike
+    /// All keys are equally likely
     Uniform,
-    /// Few keys most of the time, as in real use: Zipf's law with exponent 0.99
+    /// A few hot keys receive most requests (Zipf's law with exponent 0.99)
     Zipfian,
-    /// One after the other, from the first on
+    /// Keys in order, starting from the first
     Sequence,
 }
 
-/// Exponent of the zipfian distribution: that of YCSB, so that results can be compared.
+/// Exponent of the Zipfian distribution. Matches YCSB so that results are comparable.
 const THETA: f64 = 0.99;
 
-/// A number below `bound`, which must not be zero.
+/// Returns a random number in `0..bound`. `bound` must not be zero.
 pub(super) fn below(random: &SeededEntropy, bound: u64) -> u64 {
-    // Lemire's multiplication; its bias is far below what can be measured.
+    // Lemire's multiply-shift reduction. Its bias is negligible.
     let product = u128::from(random.next_u64()) * u128::from(bound);
     u64::try_from(product >> 64).expect("the upper half of 128 bits")
 }
 
-/// Draws numbers of keys.
+/// A generator of key indices.
 #[derive(Debug, Clone)]
 pub(super) struct Keys {
     count: u64,
@@ -35,7 +35,7 @@ pub(super) struct Keys {
 }
 
 impl Keys {
-    /// Numbers below `count`, which must not be zero.
+    /// Creates a generator over `0..count`. `count` must not be zero.
     pub(super) fn new(count: u64, distribution: Distribution) -> Self {
         Self {
             count,
@@ -52,14 +52,15 @@ impl Keys {
             return next;
         }
         match &self.zipf {
-            // At least 0 and below 1.
+            // Uniform in `0.0..1.0`.
             Some(zipf) => zipf.draw((random.next_u64() >> 11) as f64 / (1_u64 << 53) as f64),
             None => below(random, self.count),
         }
     }
 }
 
-/// Gray et al., "Quickly generating billion-record synthetic databases" (1994), as YCSB has it.
+/// The Zipfian generator used by YCSB, from Gray et al., "Quickly generating billion-record
+/// synthetic databases" (1994).
 #[derive(Debug, Clone)]
 struct Zipf {
     count: f64,
@@ -85,7 +86,7 @@ impl Zipf {
             return 1;
         }
         let rank = self.count * (self.eta * fraction - self.eta + 1.0).powf(1.0 / (1.0 - THETA));
-        // The cast cuts off, and the rounding of the last rank must not lead beyond it.
+        // The cast truncates. Clamp the result in case rounding pushes it past the last rank.
         (rank as u64).min(self.count as u64 - 1)
     }
 }

@@ -1,5 +1,8 @@
-//! How long after its answer a write can be read in another region: written at one node, then read at the other with the
-//! session token of the write, which answers as soon as it has what the token has seen.
+//! Measures replication lag: the time from a write's acknowledgment until it is readable in another
+//! region.
+//!
+//! Each sample writes to one node and reads from the other with the write's session token. The read
+//! returns as soon as the write has been replicated.
 
 use std::io::{ErrorKind, Read as _, Write as _};
 use std::net::SocketAddr;
@@ -14,12 +17,12 @@ use super::workload::in_path;
 use crate::cli::error::CliError;
 use crate::model::ids::Namespace;
 
-/// How long a node may take to answer. Longer than it waits for what a token has seen.
+/// Response timeout. Longer than a node waits to catch up with a session token.
 const TIMEOUT: Duration = Duration::from_secs(20);
-/// Longest lag that is told apart, in microseconds: more than [`TIMEOUT`].
+/// Upper bound of the lag histogram, in microseconds. Exceeds [`TIMEOUT`].
 const LAG_US_MAX: u64 = 60_000_000;
 
-/// What was found, in milliseconds.
+/// Replication lag statistics, in milliseconds.
 #[derive(Debug, Serialize)]
 pub(super) struct Lags {
     samples: u64,
@@ -29,7 +32,7 @@ pub(super) struct Lags {
 }
 
 impl Lags {
-    /// For people.
+    /// Formats the statistics for display.
     pub(super) fn line(&self) -> String {
         format!(
             "lag       p50 {:.2}, p99 {:.2}, max {:.2} ms of {} writes",
@@ -38,7 +41,8 @@ impl Lags {
     }
 }
 
-/// Writes at `from` and reads at `to`, so many times with pauses between. `headers` are those that requests to each have.
+/// Measures `samples` writes to `from` that are read at `to`, sleeping for `pause` after each.
+/// `headers` holds the request headers for each of the two nodes.
 pub(super) fn measure(
     [from, to]: &[Target; 2],
     headers: &[String],
@@ -76,7 +80,7 @@ pub(super) fn measure(
     })
 }
 
-/// A connection that waits for its answers.
+/// A blocking connection to a node.
 struct Node {
     address: SocketAddr,
     stream: Stream,
@@ -97,7 +101,7 @@ impl Node {
         Ok(Self { address, stream })
     }
 
-    /// The answer, which must be a success and short.
+    /// Sends a request and returns the response, which must be a 2xx of at most 8 KiB.
     fn ask(&mut self, request: &str) -> Result<String, CliError> {
         let failed = |source| CliError::Io {
             action: format!("send a request to {}", self.address),

@@ -1,6 +1,6 @@
-//! `atoll bench`: how fast a node answers, and after how long, measured so that the client is not what is measured.
+//! `atoll bench`: measures a node's throughput and latency with minimal client overhead.
 //!
-//! How to see whether it is: docs/performance.md.
+//! See docs/performance.md for how to check that the client is not the bottleneck.
 
 mod answer;
 mod driver;
@@ -32,7 +32,7 @@ use stream::Target;
 use tally::{Summary, What};
 use workload::{Choice, Mix, Workload, common_headers};
 
-/// How often the progress is shown.
+/// Interval between progress reports.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Arguments of `bench`.
@@ -55,62 +55,62 @@ Benchmark data is not cleaned up, so use a dedicated namespace."
 pub(crate) struct BenchArgs {
     #[command(subcommand)]
     other: Option<OtherCommand>,
-    /// What the requests do
+    /// Workload to run
     #[arg(value_enum, default_value = "put")]
     mix: Mix,
-    /// Where the records are; of objects their bucket, which must exist
+    /// Namespace to use; for object workloads, an existing bucket
     #[arg(long, short, default_value = "bench")]
     namespace: Namespace,
-    /// How many requests are under way at a time, each on its own connection
+    /// Number of connections, each with one request in flight
     #[arg(
         long, value_name = "N", default_value_t = 64,
         value_parser = clap::value_parser!(u16).range(1..=i64::from(limits::CONNECTIONS_MAX))
     )]
     connections: u16,
-    /// How long it is counted
+    /// Duration of the measurement
     #[arg(long, value_name = "N", default_value_t = 10, value_parser = clap::value_parser!(u64).range(1..=86_400))]
     seconds: u64,
-    /// How long it runs before that
+    /// Duration of the warm-up before the measurement
     #[arg(long, value_name = "N", default_value_t = 1, value_parser = clap::value_parser!(u64).range(..=3600))]
     warm_up_seconds: u64,
-    /// Stop after so many requests, those of the warm-up included
+    /// Stop after this many requests, including the warm-up
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..))]
     requests: Option<u64>,
-    /// Requests for each second, whatever the answers do
+    /// Send this many requests per second, regardless of response times (open loop)
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=1_000_000))]
     rate: Option<u32>,
-    /// Size of the values; they do not compress. Only objects may have more than 1 MiB
+    /// Size of each incompressible value. Only objects may exceed 1 MiB
     #[arg(long, value_name = "N", default_value_t = 256)]
     value_bytes: u32,
-    /// How many keys there are
+    /// Number of distinct keys
     #[arg(long, value_name = "N", default_value_t = 1_000_000, value_parser = clap::value_parser!(u64).range(1..=10_000_000_000))]
     keys: u64,
-    /// How often each key comes
+    /// Distribution of key accesses
     #[arg(long, value_enum, default_value = "uniform")]
     distribution: Distribution,
-    /// Other numbers give other keys and values in another order
+    /// Random seed for keys and values
     #[arg(long, value_name = "N", default_value_t = 1)]
     seed: u64,
 }
 
-/// What is measured in other ways.
+/// Specialized benchmarks.
 #[derive(Debug, Subcommand)]
 enum OtherCommand {
-    /// Measure how long after its answer a write can be read in another region
+    /// Measure the time from a write's acknowledgment until it is readable in another region
     ///
-    /// Written at the first --endpoint, read at the second.
+    /// Writes to the first --endpoint and reads from the second.
     Lag {
-        /// Where the records are
+        /// Namespace to use
         #[arg(long, short, default_value = "bench")]
         namespace: Namespace,
-        /// How many writes
+        /// Number of writes
         #[arg(long, value_name = "N", default_value_t = 200, value_parser = clap::value_parser!(u64).range(1..))]
         samples: u64,
-        /// Between two of them
+        /// Pause between writes, in milliseconds
         #[arg(long, value_name = "N", default_value_t = 20)]
         pause_ms: u64,
     },
-    /// Measure what the machine itself can do: for `scripts/bench`
+    /// Measure machine baselines for `scripts/bench`
     #[command(subcommand, hide = true)]
     Floor(floor::Floor),
 }
@@ -145,7 +145,7 @@ pub(crate) async fn run(mut args: BenchArgs, context: &mut Context) -> Result<Ou
     };
     let answered = Arc::new(AtomicU64::new(0));
     let progress = tokio::spawn(show_progress(Arc::clone(&answered)));
-    // A thread of its own: nothing else runs on it.
+    // Run the driver on a dedicated thread.
     let driving = tokio::task::spawn_blocking(move || drive(plan, choice, what, &answered));
     let summary = driving.await;
     progress.abort();
@@ -231,14 +231,14 @@ fn drive(plan: Plan, choice: Choice, what: What, answered: &AtomicU64) -> Result
     Ok(tally.summarise(what, used))
 }
 
-/// Processor time that this thread has used; none where the system does not tell.
+/// Returns this thread's CPU time in microseconds, or `None` if it is unavailable.
 fn processor_us() -> Option<f64> {
     let text = std::fs::read_to_string("/proc/thread-self/schedstat").ok()?;
     let nanoseconds: u64 = text.split(' ').next()?.parse().ok()?;
     Some(nanoseconds as f64 / 1000.0)
 }
 
-/// On stderr: what is measured goes on undisturbed.
+/// Prints progress to stderr without blocking the driver thread.
 async fn show_progress(answered: Arc<AtomicU64>) {
     let mut before = 0;
     loop {

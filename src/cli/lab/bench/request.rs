@@ -1,20 +1,22 @@
-//! A request on its way: its text, which is written for it, and its value, which is sent from where it is and never copied.
+//! In-flight benchmark requests. The head is built per request, and the value is sent from a shared
+//! pool without copying.
 
 use super::keys::below;
 use crate::model::limits::CHUNK_BYTES_MAX;
 use crate::ports::entropy::SeededEntropy;
 
-/// In so many places a value can begin, and each chunk of a large one. Nodes keep equal chunks once: few are alike, so that nearly all are written.
+/// Number of pool offsets at which a value or chunk can start. Nodes deduplicate identical chunks,
+/// so a large number ensures that nearly every chunk is written.
 const STARTS: usize = 1024 * 1024;
 
-/// Random bytes, made beforehand, of which all values are parts.
+/// Pregenerated random bytes from which all values are sliced.
 #[derive(Debug)]
 pub(super) struct Pool {
     bytes: Vec<u8>,
     value_bytes: usize,
 }
 
-/// So many bytes from a place of the pool on.
+/// A value, identified by its offset in the pool and its length.
 #[derive(Debug, Clone, Copy, Default)]
 pub(super) struct Value {
     start: usize,
@@ -37,34 +39,35 @@ impl Pool {
         }
     }
 
-    /// What of a value comes behind its first bytes, up to the end of a chunk, as nodes cut them.
+    /// Returns the bytes of `value` from offset `sent` to the next storage chunk boundary.
     pub(super) fn piece(&self, value: Value, sent: usize) -> &[u8] {
         let (chunk, within) = (sent / CHUNK_BYTES_MAX, sent % CHUNK_BYTES_MAX);
-        // Each chunk begins a byte behind the one before, and so is another one.
+        // Each chunk starts one byte after the previous one in the pool, so the chunks differ.
         let start = (value.start + chunk) % STARTS + within;
         let length = (value.bytes - sent).min(CHUNK_BYTES_MAX - within);
         &self.bytes[start..start + length]
     }
 }
 
-/// What a connection sends.
+/// A request being sent on a connection.
 #[derive(Debug, Default)]
 pub(super) struct Request {
-    /// The head, and a body that is no value.
+    /// The request head, plus any body that does not come from the pool.
     pub(super) text: Vec<u8>,
-    /// What comes behind that.
+    /// The pooled value that follows `text`.
     pub(super) value: Value,
     pub(super) sent: usize,
 }
 
 impl Request {
-    /// Makes room for the next one.
+    /// Resets the request for reuse.
     pub(super) fn clear(&mut self) {
         self.text.clear();
         (self.value, self.sent) = (Value::default(), 0);
     }
 
-    /// What comes next, of the text and of the value; both are empty when all is sent.
+    /// Returns the next unsent slices of the text and the value. Both are empty once the request is
+    /// sent.
     pub(super) fn rest<'a>(&'a self, pool: &'a Pool) -> [&'a [u8]; 2] {
         let of_text = self.sent.min(self.text.len());
         [&self.text[of_text..], pool.piece(self.value, self.sent - of_text)]
@@ -80,7 +83,8 @@ mod tests {
     use super::*;
     use crate::ports::entropy::Entropy as _;
 
-    /// What arrives of a value if a socket takes so many bytes at a time.
+    /// Returns the value bytes transmitted through a socket that accepts `at_a_time` bytes per
+    /// write.
     fn arrived(pool: &Pool, value: Value, at_a_time: usize) -> Vec<u8> {
         let mut request = Request {
             text: b"head".to_vec(),
@@ -102,7 +106,7 @@ mod tests {
     fn a_value_is_the_same_however_it_is_sent_and_its_chunks_differ() {
         let random = SeededEntropy::new(1);
         let pool = Pool::new(2 * CHUNK_BYTES_MAX + 5, || random.next_u64().to_le_bytes()[0]);
-        // The last place also fits.
+        // The last offset must also stay within the pool.
         for start in [0, 77, STARTS - 1] {
             let value = Value {
                 start,

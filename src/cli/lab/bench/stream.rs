@@ -1,4 +1,4 @@
-//! A connection of `atoll bench`, with TLS where its node speaks it. Blocks unless its socket is told not to.
+//! A plain or TLS connection for `atoll bench`. Blocking unless its socket is set to non-blocking.
 
 use std::io::{self, IoSlice, Read, Write};
 use std::net::{SocketAddr, TcpStream};
@@ -20,10 +20,10 @@ pub(super) enum Stream {
     Tls(Box<StreamOwned<ClientConnection, Socket>>),
 }
 
-/// A socket that notes whether there may be more to read.
+/// A socket that tracks whether more data may be available.
 pub(super) struct Socket {
     stream: TcpStream,
-    /// The last read has given less than there was room for.
+    /// Whether the last read returned fewer bytes than requested.
     is_drained: bool,
 }
 
@@ -43,7 +43,7 @@ impl Stream {
             .sock
             .stream
             .set_read_timeout(Some(limits::CONNECT_TIMEOUT))?;
-        // All of the handshake.
+        // Complete the handshake.
         stream.conn.complete_io(&mut stream.sock)?;
         stream.sock.stream.set_read_timeout(None)?;
         Ok(Self::Tls(Box::new(stream)))
@@ -60,8 +60,9 @@ impl Stream {
         &self.carrier().stream
     }
 
-    /// Whether all that had come was taken from the socket, which says so when it has more. A read that had room left has then given all
-    /// of it, also with TLS.
+    /// Returns whether the last read drained the socket, so that new data will trigger another
+    /// readiness event. If so, a short read from this stream has returned all available data, even
+    /// with TLS.
     pub(super) fn is_drained(&self) -> bool {
         self.carrier().is_drained
     }
@@ -109,7 +110,8 @@ impl Write for Stream {
     fn write_vectored(&mut self, pieces: &[IoSlice<'_>]) -> io::Result<usize> {
         match self {
             Self::Plain(socket) => socket.write_vectored(pieces),
-            // The owned stream would take the first piece only, and each would be a record and a packet of its own.
+            // `StreamOwned` writes only the first slice, so each slice would become a separate TLS
+            // record and packet.
             Self::Tls(stream) => {
                 rustls::Stream::new(&mut stream.conn, &mut stream.sock).write_vectored(pieces)
             }

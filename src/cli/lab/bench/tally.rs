@@ -1,4 +1,4 @@
-//! What came of a load: how many answers, how fast, and after how long.
+//! Benchmark statistics: response counts, throughput and latency.
 
 use std::collections::BTreeMap;
 use std::time::Instant;
@@ -8,22 +8,22 @@ use serde::Serialize;
 
 use crate::cli::text;
 
-/// Longest latency that is told apart, in nanoseconds: a minute.
+/// Highest latency that the histogram tracks, in nanoseconds (one minute).
 const LATENCY_NS_MAX: u64 = 60_000_000_000;
 
-/// Counts answers and their latencies.
+/// Accumulates response counts and latencies.
 #[derive(Debug)]
 pub(super) struct Tally {
-    /// Whether "not found" is an answer, and no failure.
+    /// Whether a 404 response counts as a miss instead of a failure.
     may_miss: bool,
     latencies: Histogram<u64>,
-    /// What was due earlier is not counted.
+    /// End of the warm-up. Requests scheduled before this time are not counted.
     from: Instant,
     last: Instant,
     answered: u64,
     counted: u64,
     statuses: BTreeMap<u16, u64>,
-    /// Beginning of the first answer that was a failure.
+    /// Status and start of the body of the first error response.
     refusal: Option<String>,
     unanswered: u64,
     unsent: u64,
@@ -50,12 +50,12 @@ impl Tally {
         (self.from, self.last) = (from, from);
     }
 
-    /// All answers, those of the warm-up too.
+    /// Returns the total number of responses, including the warm-up.
     pub(super) fn answered(&self) -> u64 {
         self.answered
     }
 
-    /// Takes note of an answer to a request that was due at a time.
+    /// Records the response to a request that was scheduled for `due`.
     pub(super) fn record(&mut self, status: u16, due: Instant, text: impl FnOnce() -> String) {
         self.answered += 1;
         if !self.is_good(status) && self.refusal.is_none() {
@@ -71,7 +71,8 @@ impl Tally {
         self.record_latency(due, now);
     }
 
-    /// A request that was due and could not be sent before the end has waited for that long at least.
+    /// Records a scheduled request that could not be sent before the run ended. The time until
+    /// `end` is a lower bound on its latency.
     pub(super) fn record_unsent(&mut self, due: Instant, end: Instant) {
         self.unsent += 1;
         self.record_latency(due, end);
@@ -91,7 +92,7 @@ impl Tally {
         self.unanswered = unanswered;
     }
 
-    /// The result. `client_us` is the processor time that the client itself has used for each request.
+    /// Builds the summary. `client_us` is the total CPU time used by the client, in microseconds.
     pub(super) fn summarise(self, what: What, client_us: Option<f64>) -> Summary {
         let seconds = self.last.duration_since(self.from).as_secs_f64();
         let quantile = |quantile| self.latencies.value_at_quantile(quantile) as f64 / 1e6;
@@ -123,26 +124,26 @@ impl Tally {
     }
 }
 
-/// What was asked for.
+/// Benchmark parameters reported with the results.
 #[derive(Debug, Clone, Copy, Serialize)]
 pub(super) struct What {
     pub(super) mix: &'static str,
     pub(super) connections: u16,
     pub(super) value_bytes: usize,
-    /// Of an open loop: latencies count from when a request was due.
+    /// Target rate of an open-loop run, which measures latency from the scheduled send time.
     pub(super) rate_wanted: Option<f64>,
 }
 
-/// The result of a load.
+/// Results of a benchmark run.
 #[derive(Debug, Clone, Serialize)]
 pub(super) struct Summary {
     #[serde(flatten)]
     what: What,
     requests: u64,
     pub(super) failed: u64,
-    /// Reads of what does not exist.
+    /// Reads of nonexistent keys.
     missing: u64,
-    /// Of an open loop: due before the end, and never sent since all connections were busy.
+    /// Requests that an open-loop run scheduled but never sent because all connections were busy.
     unsent: u64,
     duration_seconds: f64,
     rate_per_second: f64,
@@ -152,14 +153,14 @@ pub(super) struct Summary {
     p99_ms: f64,
     p999_ms: f64,
     max_ms: f64,
-    /// Processor time of this client.
+    /// Client CPU time per request, in microseconds.
     client_us_per_request: Option<f64>,
-    /// The first answer that was a failure.
+    /// The first error response.
     refusal: Option<String>,
 }
 
 impl Summary {
-    /// The summary for people, one line each.
+    /// Formats the summary as human-readable lines.
     pub(super) fn lines(&self) -> Vec<String> {
         let mut lines = vec![format!(
             "{:<9} {} in {:.1} s ({:.0}/s)",

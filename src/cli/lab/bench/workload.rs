@@ -1,4 +1,4 @@
-//! What is asked for: one request after another, made of parts that are ready beforehand.
+//! Generates benchmark requests from precomputed parts.
 
 use std::io::Write as _;
 use std::time::SystemTime;
@@ -14,33 +14,33 @@ use crate::cli::credentials::ShownKey;
 use crate::model::ids::Namespace;
 use crate::ports::entropy::{Entropy as _, SeededEntropy};
 
-/// What the requests do.
+/// The operations that a benchmark performs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub(super) enum Mix {
     /// Write registers
     Put,
-    /// Read registers; those that do not exist are counted
+    /// Read registers, counting missing keys separately
     Get,
-    /// Read and write registers, half and half
+    /// Read and write registers in equal proportion
     Mixed,
     /// Add 1 to counters
     Counter,
-    /// Add members to one set; --keys is how many there are
+    /// Add members to one set; --keys sets the number of members
     Set,
-    /// List 1000 registers behind a key
+    /// List 1000 registers, starting after a key
     List,
-    /// Write 100 registers with each request, all or none: the fastest way to fill a store
+    /// Write 100 registers atomically per request; the fastest way to populate a store
     Batch,
-    /// Write objects over S3, into the bucket --namespace
+    /// Write objects over S3 to the bucket named by --namespace
     PutObject,
-    /// Read objects over S3, which must exist
+    /// Read existing objects over S3
     GetObject,
-    /// List 1000 objects behind a key over S3
+    /// List 1000 objects over S3, starting after a key
     ListObjects,
 }
 
 impl Mix {
-    /// As on the command line.
+    /// Returns the name used on the command line.
     pub(super) fn name(self) -> &'static str {
         match self {
             Self::Put => "put",
@@ -60,18 +60,19 @@ impl Mix {
         matches!(self, Self::PutObject | Self::GetObject | Self::ListObjects)
     }
 
-    /// Whether "not found" is an answer. Elsewhere a bucket is missing, or the address is wrong.
+    /// Returns whether 404 is an expected response. For other mixes it indicates an error such as a
+    /// missing bucket or a wrong address.
     pub(super) fn may_miss(self) -> bool {
         matches!(self, Self::Get | Self::Mixed)
     }
 }
 
-/// Registers in one request of [`Mix::Batch`]: most of the gain, and answers within milliseconds.
+/// Registers per [`Mix::Batch`] request. This size gives most of the benefit of batching while
+/// keeping latency within milliseconds.
 const BATCH_WRITES: u64 = 100;
-/// What the values of batches are made of: they stand in JSON.
+/// Alphabet for batch values, which are embedded in JSON without escaping.
 const LETTERS: &[u8; 64] = b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789-_";
 
-/// What of a workload can be chosen.
 #[derive(Debug, Clone)]
 pub(super) struct Choice {
     pub(super) mix: Mix,
@@ -84,32 +85,32 @@ pub(super) struct Choice {
     pub(super) seed: u64,
 }
 
-/// What requests call the node.
+/// Value of the `Host` header.
 const HOST_NAME: &str = "localhost";
 
-/// What every request has.
+/// Returns the headers sent with every request.
 pub(super) fn common_headers(key: Option<&ShownKey>) -> String {
     let shown = key.map(|key| format!("Authorization: {}\r\n", key.authorization()));
     format!("Host: {HOST_NAME}\r\n{}", shown.unwrap_or_default())
 }
 
-/// A namespace as it stands in paths.
+/// Percent-encodes a namespace for use in a URL path.
 pub(super) fn in_path(namespace: &Namespace) -> String {
     namespace.as_str().replace('/', "%2F")
 }
 
-/// Writes requests.
+/// Generates the requests of a benchmark.
 #[derive(Debug)]
 pub(super) struct Workload {
     choice: Choice,
-    /// As it stands in paths.
+    /// The namespace, percent-encoded for URL paths.
     namespace: String,
     keys: Keys,
     random: SeededEntropy,
-    /// Everything between the path and the body.
+    /// The HTTP version and the fixed headers that follow the path.
     headers: String,
     pub(super) pool: Pool,
-    /// What is not a value.
+    /// Buffer for JSON bodies. Raw values are sent directly from the pool.
     body: Vec<u8>,
 }
 
@@ -146,7 +147,7 @@ impl Workload {
         self.choice.mix.may_miss()
     }
 
-    /// Makes `request` the next one.
+    /// Overwrites `request` with the next request.
     pub(super) fn write_next(&mut self, request: &mut Request) {
         request.clear();
         let key = self.keys.next(&self.random);
@@ -174,7 +175,7 @@ impl Workload {
             Mix::Counter | Mix::Batch => "Content-Type: application/json\r\n",
             _ => "",
         };
-        // Writing into a vector does not fail.
+        // Writing to a `Vec` cannot fail.
         let _ = write!(
             request.text,
             "{content_type}Content-Length: {}\r\n\r\n",
@@ -183,7 +184,8 @@ impl Workload {
         request.text.extend_from_slice(&self.body);
     }
 
-    /// The headers that sign a request over S3 with this method and target. Its body is not signed, as with most clients over HTTPS.
+    /// Returns the S3 signature headers for the method and target in `line`. The payload is
+    /// unsigned, as with most HTTPS clients.
     fn signature(&self, line: &[u8]) -> Vec<u8> {
         let Some(key) = self.choice.key.as_ref().filter(|_| self.choice.mix.is_over_s3()) else {
             return Vec::new();
@@ -221,7 +223,8 @@ impl Workload {
         };
     }
 
-    /// Registers whose keys have `group` as their tag, and so are written together.
+    /// Writes a batch body. All keys use `group` as their hash tag, so they can be written
+    /// atomically.
     fn write_batch(&mut self, group: u64) {
         self.body.extend_from_slice(br#"{"operations":["#);
         for number in 0..BATCH_WRITES {

@@ -1,4 +1,4 @@
-//! `atoll wan show`, `set`, `cut` and `heal`: calls to the control of a running relay.
+//! `atoll wan show`, `set`, `cut` and `heal`: clients for the control API of a running relay.
 
 use serde::Serialize;
 use serde_json::json;
@@ -34,7 +34,7 @@ impl ControlArgs {
         Client::without_key(self.control.clone(), &connection.options, timeout)
     }
 
-    /// The advice of the client is about nodes.
+    /// Replaces the client's connection advice, which refers to nodes, with advice for the relay.
     fn explained(&self, error: ClientError) -> CliError {
         match error {
             ClientError::Unreachable { reason, .. } => CliError::Input(format!(

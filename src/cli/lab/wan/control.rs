@@ -1,7 +1,8 @@
-//! The control of a running relay over HTTP: `GET /links` and `PUT /links/{from}/{to}`. Without authentication, so it
-//! belongs on the loopback address.
+//! HTTP control API of the relay: `GET /links` and `PUT /links/{from}/{to}`. The API is
+//! unauthenticated and should be bound to a loopback address.
 //!
-//! `?both=true` changes the way back, too. Errors are problem details as those of a node.
+//! `?both=true` also updates the reverse direction. Errors use the same problem details format as
+//! the node API.
 
 use std::sync::Arc;
 
@@ -21,7 +22,7 @@ use crate::model::limits;
 
 const ROUTES: &str = "the relay supports GET /links and PUT /links/{from}/{to}";
 
-/// Serves until it is aborted.
+/// Serves the control API until the task is aborted.
 pub(super) async fn serve(listener: TcpListener, links: Arc<Links>) {
     if let Err(error) = axum::serve(listener, router(links)).await {
         tracing::error!(%error, "relay control API failed");

@@ -1,4 +1,4 @@
-//! Links as JSON: what the control answers.
+//! JSON response types of the relay's control API.
 
 use std::net::SocketAddr;
 
@@ -12,33 +12,33 @@ use crate::model::ids::{NodeId, RegionId};
 pub(crate) struct LinkDocument {
     pub(crate) from: RegionId,
     pub(crate) to: RegionId,
-    /// The way to each node of `to`; the line between is the same.
+    /// One path for each node in `to`. All paths share the same simulated link.
     pub(crate) paths: Vec<PathDocument>,
     #[serde(flatten)]
     pub(crate) shape: LinkShape,
     pub(crate) counts: Counts,
 }
 
-/// The way to one node of a region.
+/// The relay path to one node of a region.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub(crate) struct PathDocument {
     pub(crate) node: NodeId,
-    /// Where nodes of the other region dial it (UDP).
+    /// UDP address that nodes in the source region dial to reach this node.
     pub(crate) listen: SocketAddr,
-    /// Where it sends what it gets there.
+    /// Address to which the relay forwards the packets.
     pub(crate) target: String,
 }
 
-/// What has become of the packets of a direction since the start.
+/// Packet counters for one direction since the relay started.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Serialize, Deserialize)]
 pub(crate) struct Counts {
-    /// Packets that were handed on.
+    /// Packets forwarded.
     pub(crate) packets: u64,
-    /// Their payload.
+    /// Payload bytes forwarded.
     pub(crate) bytes: u64,
-    /// Packets that are on their way.
+    /// Packets in flight.
     pub(crate) held_packets: u64,
-    /// Packets that never arrive, by reason.
+    /// Packets dropped, by reason.
     pub(crate) dropped: Dropped,
 }
 
@@ -53,7 +53,8 @@ pub(crate) struct Dropped {
 }
 
 impl LinkDocument {
-    /// What `--peer` of `atoll serve` calls the end of a path: the region, where it has one node.
+    /// Returns the name of a path's target for `atoll serve --peer`: the region name for a
+    /// single-node region, otherwise the node name.
     pub(crate) fn dialled(&self, path: &PathDocument) -> String {
         if self.paths.len() == 1 {
             self.to.to_string()

@@ -1,7 +1,8 @@
-//! Which sender has which socket towards the target. Pure: the sockets are whatever the caller puts in.
+//! Flow table that maps each sender to its upstream socket. Generic over the socket type and free
+//! of I/O.
 //!
-//! Keeps: at most [`limits::WAN_FLOWS_MAX`] senders are known, and those that were silent for long are forgotten
-//! before one that was not.
+//! Invariant: the table holds at most [`limits::WAN_FLOWS_MAX`] senders, and idle flows are evicted
+//! before active flows.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -9,7 +10,7 @@ use std::time::{Duration, Instant};
 
 use crate::model::limits;
 
-/// Senders and what belongs to each.
+/// Per-sender state with least-recently-used eviction.
 #[derive(Debug)]
 pub(super) struct Flows<T> {
     known: BTreeMap<SocketAddr, Flow<T>>,
@@ -28,17 +29,18 @@ impl<T> Flows<T> {
         }
     }
 
-    /// What belongs to a sender that was just heard.
+    /// Marks the sender's flow as active and returns its state.
     pub(super) fn heard(&mut self, sender: SocketAddr, now: Instant) -> Option<&T> {
         let flow = self.known.get_mut(&sender)?;
         flow.heard = now;
         Some(&flow.content)
     }
 
-    /// Adds a sender. Forgets those that are silent for long, and if there is still no room, the one that is for longest.
+    /// Adds a sender. First removes idle flows and then, if the table is still full, the least
+    /// recently used flow.
     pub(super) fn insert(&mut self, sender: SocketAddr, content: T, now: Instant) -> &T {
         let idle_max = Duration::from_millis(limits::WAN_FLOW_IDLE_MS_MAX);
-        // `<=`: silent for exactly the limit is still allowed.
+        // `<=`: a flow that has been idle for exactly the limit is kept.
         self.known
             .retain(|_, flow| now.saturating_duration_since(flow.heard) <= idle_max);
         while self.known.len() >= limits::WAN_FLOWS_MAX {

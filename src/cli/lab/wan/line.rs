@@ -1,7 +1,8 @@
-//! One direction while it runs: the packets that are on their way, in the order in which they arrive, and counts.
+//! Delay line for one direction of a link: in-flight packets ordered by arrival time, and counters.
 //!
-//! Keeps: what is on its way is bounded ([`limits::WAN_HELD_BYTES_MAX`]); every packet that was offered is counted once,
-//! as on its way, passed or dropped. All flows between two regions share the line, as they share a path.
+//! Invariants: in-flight data is bounded by [`limits::WAN_HELD_BYTES_MAX`], and every offered
+//! packet is counted exactly once, as in flight, forwarded or dropped. All flows between two
+//! regions share the delay line, as they would share a network path.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -20,26 +21,26 @@ use crate::config::link::LinkChange;
 use crate::model::limits;
 use crate::ports::entropy::Entropy;
 
-/// One direction between two regions.
+/// Delays the packets that travel in one direction between two regions.
 pub(super) struct Line {
     state: Mutex<State>,
-    /// Told when a packet arrives earlier than all others that are on their way.
+    /// Notified when a new packet is due before all other in-flight packets.
     sooner: Notify,
     entropy: Box<dyn Entropy>,
 }
 
-/// Where a packet leaves the relay.
+/// The socket through which a packet leaves the relay.
 #[derive(Clone)]
 pub(super) enum Outlet {
-    /// To the target, from the socket that stands for its sender.
+    /// Forwards to the target through the sender's upstream socket.
     Target(Arc<UdpSocket>),
-    /// Back to a sender, from the socket to which it sends.
+    /// Replies to a sender through the listening socket.
     Sender(Arc<UdpSocket>, SocketAddr),
 }
 
 struct State {
     link: Link,
-    /// By arrival; the number tells those of one moment apart and keeps their order.
+    /// In-flight packets by arrival time. The sequence number breaks ties in insertion order.
     held: BTreeMap<(Instant, u64), Held>,
     held_bytes: usize,
     next_number: u64,
@@ -51,7 +52,7 @@ struct Held {
     outlet: Outlet,
 }
 
-/// What the delivery does next.
+/// The next step of the delivery task.
 enum Next {
     Send(Held),
     Wait(Option<Instant>),
@@ -85,14 +86,14 @@ impl Line {
         }
     }
 
-    /// Changes the shape for packets from now on.
+    /// Updates the link conditions for subsequent packets.
     pub(super) fn change(&self, change: &LinkChange) {
         let mut state = self.state.lock();
         let shape = change.applied_to(state.link.shape());
         state.link.set_shape(shape, Instant::now());
     }
 
-    /// Takes a packet; it leaves later, or never.
+    /// Schedules a packet for delivery or drops it, according to the link conditions.
     pub(super) fn offer(&self, packet: Bytes, outlet: Outlet) {
         let chance = Chance::draw(self.entropy.as_ref());
         let held = Held { packet, outlet };
@@ -101,12 +102,12 @@ impl Line {
         }
     }
 
-    /// A packet that never got so far as to be offered.
+    /// Counts a packet that was dropped before reaching the delay line.
     pub(super) fn not_sent(&self) {
         self.state.lock().counts.drop(DropReason::Send);
     }
 
-    /// Sends each packet when it arrives, for ever.
+    /// Sends each packet at its arrival time. Never returns.
     pub(super) async fn deliver(self: Arc<Self>) {
         loop {
             let next = self.state.lock().next(Instant::now());
@@ -128,7 +129,7 @@ impl Line {
 }
 
 impl State {
-    /// Whether this packet arrives before all others.
+    /// Enqueues or drops a packet. Returns `true` if it is now the earliest in-flight packet.
     fn offer(&mut self, held: Held, now: Instant, chance: Chance) -> bool {
         let at = match self.link.offer(held.packet.len(), now, chance) {
             Fate::Arrives(at) => at,
@@ -154,7 +155,7 @@ impl State {
     fn next(&mut self, now: Instant) -> Next {
         match self.held.first_entry() {
             None => Next::Wait(None),
-            // `>`: what arrives at this moment has arrived.
+            // `>`: a packet that is due exactly now is sent.
             Some(entry) if entry.key().0 > now => Next::Wait(Some(entry.key().0)),
             Some(entry) => {
                 let held = entry.remove();
@@ -195,7 +196,7 @@ impl Counts {
 }
 
 impl Outlet {
-    /// False if the machine refuses the packet, such as when nobody listens at the target.
+    /// Sends a packet. Returns `false` on a socket error, for example if the target port is closed.
     async fn send(&self, packet: &[u8]) -> bool {
         let sent = match self {
             Self::Target(socket) => socket.send(packet).await,

@@ -1,7 +1,8 @@
-//! What happens to a packet in one direction: lost or not, and when it arrives. Pure: time and chance are arguments.
+//! Link model that decides whether a packet is dropped and when it arrives. Pure: the caller
+//! supplies time and randomness.
 //!
-//! A packet passes a transmitter of the link's bandwidth, before which a bounded queue waits, and then the distance.
-//! Packets arrive in the order in which they were sent, unless they are chosen to be overtaken.
+//! A packet waits in a bounded queue, is transmitted at the link's bandwidth, and then incurs the
+//! propagation delay. Packets arrive in order unless they are selected for reordering.
 
 use std::time::{Duration, Instant};
 
@@ -9,25 +10,26 @@ use crate::config::LinkShape;
 use crate::model::limits;
 use crate::ports::entropy::Entropy;
 
-/// What a packet takes up beyond its payload: the headers of IPv4 and UDP. Bandwidth is that of the wire.
+/// Per-packet overhead of the IPv4 and UDP headers, which counts against the bandwidth.
 const HEADER_BYTES: usize = 28;
 
-/// How long a packet that is overtaken stays behind, at least: longer than the gap between packets of a burst.
+/// Minimum extra delay of a reordered packet. Longer than the gap between packets in a burst.
 const OVERTAKEN_FOR_MIN: Duration = Duration::from_millis(5);
 
-/// The same as a part of the one-way delay: on a long path other routes differ by more.
+/// A reordered packet is held back by the one-way delay divided by this value, because alternative
+/// routes differ more on long paths.
 const OVERTAKEN_FOR_PART: u32 = 4;
 
 /// One direction of a link.
 pub(super) struct Link {
     shape: LinkShape,
-    /// When the transmitter has sent all that waits before it.
+    /// Time at which the transmit queue will be empty.
     busy_until: Instant,
-    /// When the last packet that keeps its order arrives; none that is offered later may arrive before.
+    /// Arrival time of the last in-order packet. Later packets must not arrive before it.
     last_arrival: Instant,
 }
 
-/// Numbers drawn evenly from all of `u64`, that decide about one packet.
+/// Uniformly distributed `u64` samples that determine the outcome for one packet.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Chance {
     pub(super) loss: u64,
@@ -35,32 +37,31 @@ pub(super) struct Chance {
     pub(super) reorder: u64,
 }
 
-/// What becomes of a packet.
+/// Result of offering a packet to a link.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Fate {
-    /// It arrives then.
+    /// The packet arrives at the given time.
     Arrives(Instant),
-    /// It never does.
     Dropped(DropReason),
 }
 
-/// Why a packet does not arrive.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum DropReason {
-    /// The link is cut.
+    /// The link is partitioned.
     Cut,
-    /// The link loses packets.
+    /// Simulated packet loss.
     Loss,
-    /// The queue before the transmitter is full.
+    /// The transmit queue is full.
     Queue,
-    /// The relay holds as much as it may of what is on its way.
+    /// The relay has reached its limit on in-flight bytes.
     Overflow,
-    /// The machine refused to take it: nobody listens at the target, or its socket is full.
+    /// The send failed, because the target port is closed or the socket buffer is full.
     Send,
 }
 
 impl Chance {
-    /// Always draws three, so that whether one packet is lost changes nothing for the next.
+    /// Always draws three samples, so that losing one packet does not shift the samples for the
+    /// next.
     pub(super) fn draw(entropy: &dyn Entropy) -> Self {
         Self {
             loss: entropy.next_u64(),
@@ -83,15 +84,15 @@ impl Link {
         self.shape
     }
 
-    /// Holds for packets from now on; those on their way arrive as was decided. Nothing waits for what was slower
-    /// before, so packets may overtake those of the old shape.
+    /// Sets the conditions for subsequent packets. In-flight packets keep their arrival times. The
+    /// queue state is reset, so new packets may overtake them.
     pub(super) fn set_shape(&mut self, shape: LinkShape, now: Instant) {
         self.shape = shape;
         self.busy_until = now;
         self.last_arrival = now;
     }
 
-    /// Decides about a packet.
+    /// Decides whether a packet is dropped and, if not, when it arrives.
     pub(super) fn offer(&mut self, payload_bytes: usize, now: Instant, chance: Chance) -> Fate {
         let shape = self.shape;
         if shape.cut {
@@ -116,7 +117,8 @@ impl Link {
         Fate::Arrives(in_order)
     }
 
-    /// Whether the queue has no room for so much more. An idle transmitter takes every packet, however long it needs.
+    /// Returns whether the queue is too full for `size_bytes` more. An idle transmitter accepts a
+    /// packet of any size.
     fn is_full(&self, waits: Duration, size_bytes: usize) -> bool {
         let queued_bytes = self.shape.bandwidth_mbit.bytes_in(waits).unwrap_or(0);
         // `>` in both: exactly full is allowed.
@@ -125,8 +127,9 @@ impl Link {
     }
 }
 
-/// The part of a duration that a number from all of `u64` stands for, from nothing to nearly all of it.
+/// Scales `duration` by `drawn / 2^64`, a fraction in `[0, 1)`.
 fn part_of(duration: Duration, drawn: u64) -> Duration {
-    // Below 2^64 nanoseconds, as the range of jitter is seconds; the product fits 128 bits, its high half 64.
+    // Jitter is limited to seconds, far below 2^64 ns, so the product fits in 128 bits and its high
+    // half in 64.
     Duration::from_nanos(((duration.as_nanos() * u128::from(drawn)) >> 64) as u64)
 }

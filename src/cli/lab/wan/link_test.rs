@@ -1,4 +1,4 @@
-//! What links do to packets, with given chances.
+//! Tests of emulated links with controlled random draws.
 
 use std::time::{Duration, Instant};
 
@@ -10,7 +10,7 @@ use crate::ports::entropy::SeededEntropy;
 
 const MS: Duration = Duration::from_millis(1);
 
-/// Nothing happens by chance: no loss, no jitter, no reordering, whatever the shares below 100 %.
+/// Random draws that cause no loss, jitter or reordering at any rate below 100%.
 const CALM: Chance = Chance {
     loss: u64::MAX,
     jitter: 0,
@@ -59,7 +59,7 @@ fn jitter_delays_by_a_part_of_itself_and_keeps_the_order() {
     let drawn = |jitter| Chance { jitter, ..CALM };
     let half = arrival(link.offer(1200, now, drawn(u64::MAX / 2 + 1)));
     assert_eq!(half, now + 110 * MS);
-    // By its own chance it would come 19 ms before the first.
+    // Without order preservation, this packet would arrive 19 ms before the first.
     assert_eq!(link.offer(1200, now + MS, CALM), Fate::Arrives(half));
     let late = arrival(link.offer(1200, now + 2 * MS, drawn(u64::MAX)));
     assert!(late < now + 132 * MS && late > now + 131 * MS);
@@ -100,7 +100,7 @@ fn one_percent_of_many_packets_are_lost() {
     let lost = (0..100_000)
         .filter(|_| link.offer(1200, now, Chance::draw(&entropy)) == Fate::Dropped(DropReason::Loss))
         .count();
-    // Four standard deviations of a hundred thousand tosses with one in a hundred.
+    // Four standard deviations for 100,000 trials with a probability of 1%.
     assert!((874..=1126).contains(&lost), "{lost}");
 }
 
@@ -136,7 +136,7 @@ fn a_thin_link_sends_one_packet_after_the_other() {
     let offer = |link: &mut Link, at| arrival(link.offer(1222, at, CALM));
     assert_eq!(offer(&mut link, now), now + 91 * MS);
     assert_eq!(offer(&mut link, now), now + 92 * MS);
-    // It has caught up by then.
+    // The queue has drained after 50 ms.
     assert_eq!(offer(&mut link, now + 50 * MS), now + 141 * MS);
 }
 
@@ -175,7 +175,7 @@ fn the_queue_before_a_very_thin_link_is_bounded_in_time() {
         },
         now,
     );
-    // Ten seconds on the wire, but the transmitter was idle.
+    // Transmission takes ten seconds, but the packet is accepted because the queue is empty.
     assert_eq!(
         arrival(link.offer(1222, now, CALM)),
         now + Duration::from_millis(10_090)

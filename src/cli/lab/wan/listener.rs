@@ -1,7 +1,8 @@
-//! The sockets of one direction: one that listens for the nodes of a region, and for each sender one towards the
-//! target, from which the answers come back.
+//! Sockets for one direction: a listening socket for the nodes of a region, and one upstream socket
+//! per sender, which also receives the target's responses.
 //!
-//! What a sender sends passes the line to the target's region; what comes back passes the line of the other direction.
+//! Packets from a sender pass through the delay line to the target's region. Responses pass through
+//! the delay line of the reverse direction.
 
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::sync::Arc;
@@ -16,32 +17,32 @@ use super::line::{Line, Outlet};
 use crate::config::HostPort;
 use crate::model::limits;
 
-/// The largest payload of UDP fits.
+/// Receive buffer size, large enough for any UDP payload.
 const PACKET_BYTES_MAX: usize = 65_536;
 
-/// How long a socket is left alone after it has failed to receive, so that one that always fails costs nothing.
+/// Delay after a receive error, so that a persistently failing socket does not cause a busy loop.
 const RECEIVE_FAILED_PAUSE: Duration = Duration::from_millis(10);
 
-/// Listens for one direction.
+/// Receives packets for one target in one direction.
 #[derive(Clone)]
 pub(super) struct Listener {
     pub(super) socket: Arc<UdpSocket>,
-    /// Resolved anew for each sender, since the address behind a name may change.
+    /// Resolved again for each new sender, because DNS records may change.
     pub(super) target: HostPort,
-    /// To the target.
+    /// Delay line toward the target.
     pub(super) forth: Arc<Line>,
-    /// From the target.
+    /// Delay line for responses from the target.
     pub(super) back: Arc<Line>,
 }
 
-/// The path of one sender.
+/// Upstream socket and response task for one sender.
 struct Path {
     socket: Arc<UdpSocket>,
     _answers: AbortOnDropHandle<()>,
 }
 
 impl Listener {
-    /// Takes packets, for ever.
+    /// Receives and relays packets. Never returns.
     pub(super) async fn run(self) {
         let mut flows = Flows::new();
         let mut buffer = vec![0; PACKET_BYTES_MAX];
@@ -110,7 +111,8 @@ impl Listener {
                     let outlet = Outlet::Sender(Arc::clone(&self.socket), sender);
                     self.back.offer(Bytes::copy_from_slice(&buffer[..len]), outlet);
                 }
-                // Mostly that nobody listens at the target; it may come back.
+                // This usually means that the target port is closed. The target may restart, so
+                // retry.
                 Err(error) => {
                     tracing::trace!(%error, target = %self.target, "relay target is unreachable");
                     tokio::time::sleep(RECEIVE_FAILED_PAUSE).await;

@@ -1,16 +1,18 @@
-//! `atoll wan`: a relay for UDP between regions that makes each path as long, thin and unreliable as it is told to: for
-//! development, tests and drills on one machine. It sees encrypted packets and looks into none.
+//! `atoll wan`: a UDP relay that simulates latency, limited bandwidth and packet loss between
+//! regions, for development, tests and failure drills on one machine. Packets are encrypted and the
+//! relay does not inspect them.
 //!
-//! - `run`: the command that runs a relay; `change` and `table`: those that change one, and show it.
-//! - `link`: pure; what happens to a packet in one direction, and when it arrives.
-//! - `line`: one direction while it runs: what is on its way, and counts.
-//! - `flows`: pure; which sender has which socket towards the target.
-//! - `listener`: the sockets of one direction.
-//! - `relay`: all of them together.
-//! - `control` and `document`: the HTTP by which it is watched and changed.
+//! - `run`: the command that runs a relay.
+//! - `change` and `table`: the commands that update and display a running relay.
+//! - `link`: pure model of packet loss and delay in one direction.
+//! - `line`: in-flight packets and counters for one direction.
+//! - `flows`: pure table that maps senders to upstream sockets.
+//! - `listener`: the sockets for one direction.
+//! - `relay`: assembles these parts.
+//! - `control` and `document`: the HTTP control API.
 //!
-//! A node knows nothing of it: it dials another address (`atoll serve --peer`), and peers are known by their
-//! certificates. Must not be in the way of a node that does not use it.
+//! The relay is transparent to nodes: they dial a different address (`atoll serve --peer`) and
+//! identify peers by certificate. It must not affect nodes that do not use it.
 
 mod change;
 mod control;
@@ -42,7 +44,7 @@ pub(crate) use relay::{Relay, RelayOptions};
 pub(crate) use run::how_to_change;
 pub(crate) use table::table_with_addresses;
 
-/// Where the control is when nobody names a place: beside the ports on which the relay listens by default.
+/// Default address of the control API, adjacent to the default relay ports.
 pub(crate) const DEFAULT_CONTROL: &str = "127.0.0.1:7200";
 
 /// Arguments of `atoll wan`.
@@ -68,88 +70,88 @@ pub(crate) struct WanArgs {
     relay: RelayArgs,
 }
 
-/// How the relay runs.
+/// Arguments for running the relay.
 #[derive(Debug, Args)]
 struct RelayArgs {
-    /// The cluster's configuration
+    /// Cluster configuration file
     #[arg(long, value_name = "FILE", default_value = "regions.toml")]
     config: PathBuf,
     #[command(flatten)]
     options: RelayOptions,
 }
 
-/// Commands that talk to a running relay.
+/// Commands that control a running relay.
 #[derive(Debug, Subcommand)]
 enum WanCommand {
-    /// Show all links, and what has become of their packets
+    /// Show all links and their packet counters
     Show {
         #[command(flatten)]
         control: ControlArgs,
     },
-    /// Change what a link is like; what is not named stays
+    /// Change the conditions of a link; omitted settings are unchanged
     Set {
         #[command(flatten)]
         ends: EndsArgs,
         #[command(flatten)]
         shape: ShapeArgs,
     },
-    /// Let nothing pass
+    /// Drop all packets on a link
     Cut {
         #[command(flatten)]
         ends: EndsArgs,
     },
-    /// Let packets pass again, under the conditions there were before the cut
+    /// Restore a link to the conditions it had before `cut`
     Heal {
         #[command(flatten)]
         ends: EndsArgs,
     },
 }
 
-/// Where the relay is.
+/// Selects the relay.
 #[derive(Debug, Args)]
 struct ControlArgs {
-    /// The control of the relay
+    /// Address of the relay's control API
     #[arg(long, value_name = "URL", default_value = DEFAULT_CONTROL)]
     control: BaseUrl,
 }
 
-/// Which link.
+/// Selects a link.
 #[derive(Debug, Args)]
 struct EndsArgs {
-    /// One region
+    /// Source region
     from: RegionId,
-    /// The other
+    /// Destination region
     to: RegionId,
-    /// Only from the first to the second
+    /// Apply only to the direction from FROM to TO
     #[arg(long)]
     one_way: bool,
     #[command(flatten)]
     control: ControlArgs,
 }
 
-/// What a link is like. As JSON the change that the relay takes.
+/// Link conditions. Serializes to the JSON update that the relay accepts.
 #[derive(Debug, Args, Serialize)]
 #[group(required = true, multiple = true)]
 struct ShapeArgs {
-    /// Round trip; each direction delays by half of it
+    /// Round-trip time; each direction adds half of it
     #[arg(long = "rtt", value_name = "MS")]
     round_trip_ms: Option<f64>,
-    /// Each packet is delayed by up to so much more, in order
+    /// Maximum random extra delay per packet; preserves packet order
     #[arg(long = "jitter", value_name = "MS")]
     jitter_ms: Option<f64>,
-    /// Packets lost in each direction
+    /// Percentage of packets lost in each direction
     #[arg(long = "loss", value_name = "PERCENT")]
     loss_percent: Option<f64>,
-    /// Packets overtaken by others
+    /// Percentage of packets delivered out of order
     #[arg(long = "reorder", value_name = "PERCENT")]
     reorder_percent: Option<f64>,
-    /// Bandwidth of each direction; 0 is no limit
+    /// Bandwidth in each direction; 0 means unlimited
     #[arg(long = "bandwidth", value_name = "MBIT")]
     bandwidth_mbit: Option<f64>,
 }
 
 impl WanArgs {
-    /// Runs the relay until a signal, or the command to its end.
+    /// Runs the subcommand or, without one, runs the relay until a signal arrives.
     pub(crate) fn run(self, connection: ConnectionArgs) -> ExitCode {
         match self.command {
             None => self.relay.run(connection.json),

@@ -1,5 +1,5 @@
-//! The whole relay: a line for each direction between two regions of a cluster, a listener for each node at its end, and the
-//! control.
+//! Assembles the relay: a delay line for each direction between two regions, a listener for each
+//! destination node, and the control API.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
@@ -18,24 +18,24 @@ use crate::config::{ClusterConfig, ConfigError, Direction, NodeConfig};
 use crate::model::ids::{NodeId, RegionId};
 use crate::ports::entropy::{Entropy, SeededEntropy, SystemEntropy};
 
-/// How a relay is started, besides the cluster's configuration.
+/// Relay options that are not part of the cluster configuration.
 #[derive(Debug, Args)]
 pub(crate) struct RelayOptions {
-    /// The address on which it listens for nodes (UDP)
+    /// Address to listen on for UDP traffic from nodes
     #[arg(long, value_name = "IP", default_value = "127.0.0.1")]
     pub(crate) listen: IpAddr,
-    /// The port of the first node of the first direction, the others follow; 0: any that are free
+    /// First of the consecutive ports used, one per direction and node; 0 picks free ports
     #[arg(long, value_name = "PORT", default_value_t = 7201)]
     pub(crate) first_port: u16,
-    /// Where it serves its control; it has no authentication, so keep it on the loopback address
+    /// Address of the control API; it is unauthenticated, so use a loopback address
     #[arg(long, value_name = "IP:PORT", default_value = DEFAULT_CONTROL)]
     pub(crate) control: SocketAddr,
-    /// Decides all chances: the same packets at the same times have the same fate
+    /// Random seed; the same packets with the same timing get the same loss and delay
     #[arg(long, value_name = "N")]
     pub(crate) seed: Option<u64>,
 }
 
-/// Why a relay did not start. Each says what to do.
+/// Errors from starting a relay. Each message suggests a fix.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum RelayError {
     #[error(transparent)]
@@ -65,25 +65,25 @@ pub(crate) enum RelayError {
     },
 }
 
-/// A running relay. It ends when it is dropped.
+/// A running relay. Dropping it stops the relay.
 pub(crate) struct Relay {
     links: Arc<Links>,
     control: SocketAddr,
     _tasks: JoinSet<()>,
 }
 
-/// The directions of a relay, in the order of the file.
+/// All link directions of a relay, in configuration file order.
 pub(super) struct Links(Vec<RelayedLink>);
 
 struct RelayedLink {
     direction: Direction,
-    /// To each node of the region at its end.
+    /// One path for each node in the destination region.
     paths: Vec<PathDocument>,
     line: Arc<Line>,
 }
 
 impl Relay {
-    /// Opens all sockets and begins to relay.
+    /// Binds all sockets and starts relaying.
     pub(crate) async fn start(cluster: &ClusterConfig, options: &RelayOptions) -> Result<Self, RelayError> {
         let directions: Vec<Direction> = cluster.directions().collect();
         let mut ends = Vec::new();
@@ -136,17 +136,18 @@ impl Relay {
         })
     }
 
-    /// Where it serves its control.
+    /// Returns the address of the control API.
     pub(crate) fn control_address(&self) -> SocketAddr {
         self.control
     }
 
-    /// All directions with their shapes and counts.
+    /// Returns the conditions and counters of all directions.
     pub(crate) fn links(&self) -> Vec<LinkDocument> {
         self.links.documents(|_| true)
     }
 
-    /// The configuration with which a node of that region dials all others through this relay.
+    /// Returns a configuration in which the nodes of region `own` dial all other regions through
+    /// this relay.
     pub(crate) fn configure(
         &self,
         cluster: &ClusterConfig,
@@ -162,19 +163,18 @@ impl Relay {
 }
 
 impl Links {
-    /// Whether there is such a direction.
     pub(super) fn has(&self, direction: Direction) -> bool {
         self.0.iter().any(|link| link.direction == direction)
     }
 
-    /// Changes the directions that are asked for.
+    /// Applies `change` to the selected directions.
     pub(super) fn change(&self, is_asked: impl Fn(Direction) -> bool, change: &LinkChange) {
         for link in self.0.iter().filter(|link| is_asked(link.direction)) {
             link.line.change(change);
         }
     }
 
-    /// What is shown of the directions that are asked for.
+    /// Returns the API representation of the selected directions.
     pub(super) fn documents(&self, is_asked: impl Fn(Direction) -> bool) -> Vec<LinkDocument> {
         let asked = self.0.iter().filter(|link| is_asked(link.direction));
         asked
@@ -189,7 +189,7 @@ impl Links {
     }
 }
 
-/// Where the nodes at the beginning of a direction dial one at its end.
+/// Binds the socket that nodes in the source region of `direction` dial to reach `node`.
 async fn listen(
     address: SocketAddr,
     direction: Direction,
@@ -210,7 +210,8 @@ async fn listen(
     Ok((path, socket))
 }
 
-/// So many ports, one for each node of each direction.
+/// Returns `needed` consecutive ports, one per direction and node, or all zeros if `first_port`
+/// is 0.
 fn ports(first_port: u16, needed: usize) -> Result<Vec<u16>, RelayError> {
     if first_port == 0 {
         return Ok(vec![0; needed]);
@@ -222,7 +223,8 @@ fn ports(first_port: u16, needed: usize) -> Result<Vec<u16>, RelayError> {
     Ok(ports)
 }
 
-/// A line for each direction, each with chances of its own: what one direction carries changes nothing in another.
+/// Creates a delay line for each direction. Each has its own random stream, so traffic in one
+/// direction does not affect another.
 fn lines(
     cluster: &ClusterConfig,
     directions: &[Direction],

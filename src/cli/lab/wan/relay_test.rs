@@ -1,4 +1,4 @@
-//! The relay with real sockets: packets pass in both directions, and the control changes what happens to them.
+//! Tests of packet forwarding and the relay's control API over real sockets.
 
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
@@ -12,7 +12,7 @@ use crate::config::ClusterConfig;
 
 const SOON: Duration = Duration::from_secs(60);
 
-/// A relay between two regions, and the socket that stands for the node of west.
+/// A relay between two regions, and a socket that acts as the node in `west`.
 struct World {
     relay: Relay,
     config: ClusterConfig,
@@ -55,7 +55,7 @@ fn options() -> RelayOptions {
 }
 
 impl World {
-    /// A node of east that dials west through the relay.
+    /// Returns a socket in `east` that is connected to `west` through the relay.
     async fn east(&self) -> UdpSocket {
         let own = self
             .relay
@@ -74,7 +74,7 @@ impl World {
         (answer.status().as_u16(), answer.json().await.unwrap())
     }
 
-    /// What the relay shows of a direction.
+    /// Returns the status of the link that originates in `from`.
     fn shown(&self, from: &str) -> Value {
         let links = serde_json::to_value(self.relay.links()).unwrap();
         let mut links = links.as_array().unwrap().iter();
@@ -116,7 +116,7 @@ async fn packets_pass_and_answers_find_their_way_back_to_each_sender() {
     world.west.send_to(b"to first", first_path).await.unwrap();
     assert_eq!(received(&first).await.0, b"to first");
     assert_eq!(received(&second).await.0, b"to second");
-    // Two ways one after the other, and the way back.
+    // Two sequential one-way trips and a return trip, at 20 ms each.
     assert!(begun.elapsed() >= Duration::from_millis(60));
     eventually(|| world.shown("west")["counts"]["packets"] == 2).await;
     assert_eq!(world.shown("west")["counts"]["bytes"], 17);
@@ -126,7 +126,7 @@ async fn packets_pass_and_answers_find_their_way_back_to_each_sender() {
 async fn nodes_of_a_region_have_addresses_of_their_own_and_share_the_link() {
     let second = UdpSocket::bind("127.0.0.1:0").await.unwrap();
     let port = second.local_addr().unwrap().port();
-    // It comes behind the first node of west.
+    // Appending this table adds a second node to `west`.
     let node =
         format!("[[region.node]]\nid = \"west-2\"\nhttp = \"127.0.0.1:{port}\"\nquic = \"127.0.0.1:{port}\"");
     let world = world(&node).await;
@@ -150,7 +150,7 @@ async fn nodes_of_a_region_have_addresses_of_their_own_and_share_the_link() {
         (changed.as_array().unwrap().len(), nodes),
         (1, vec!["west-1", "west-2"])
     );
-    // Nodes of west dial the only one of east.
+    // The nodes in `west` share the path to the only node in `east`.
     assert_eq!(world.shown("west")["paths"].as_array().unwrap().len(), 1);
 }
 

@@ -1,4 +1,4 @@
-//! Running the relay: starts it, says where nodes must dial and how it is changed, and waits for a signal.
+//! Starts the relay, prints the addresses to dial and usage instructions, and waits for a signal.
 
 use std::error::Error;
 use std::fmt::Write as _;
@@ -16,7 +16,7 @@ use crate::config::{ClusterConfig, LinkShape};
 use crate::node::init_telemetry;
 
 impl RelayArgs {
-    /// Runs until a signal.
+    /// Runs the relay until a signal arrives.
     pub(super) fn run(self, as_json: bool) -> ExitCode {
         node::run(|| init_telemetry(false), |signals| self.relay(signals, as_json))
     }
@@ -30,14 +30,14 @@ impl RelayArgs {
         } else {
             welcome(&relay)
         };
-        // Whoever has closed the output may still want the relay.
+        // Keep the relay running even if stdout is closed.
         let _ = writeln!(std::io::stdout(), "{text}");
         signals.end_of_foreground().await;
         Ok(())
     }
 }
 
-/// How a running relay is changed.
+/// Returns instructions for changing the links of a running relay.
 pub(crate) fn how_to_change(relay: &Relay) -> String {
     let control = relay.control_address();
     let links = relay.links();
@@ -87,7 +87,7 @@ fn welcome(relay: &Relay) -> String {
     text
 }
 
-/// What ends a line that is not ended yet.
+/// Returns a newline unless `text` already ends with one.
 fn line_end(text: &str) -> &'static str {
     if text.ends_with('\n') { "" } else { "\n" }
 }

@@ -1,4 +1,4 @@
-//! Links of the relay as a table. Pure: documents in, text out.
+//! Renders relay links as tables. Performs no I/O.
 
 use crate::cli::lab::wan::document::{Counts, LinkDocument, PathDocument};
 use crate::cli::text;
@@ -10,7 +10,7 @@ const SHAPE_HEADER: [&str; 6] = ["link", "rtt", "jitter", "loss", "reorder", "ba
 
 const COUNTS_HEADER: [&str; 4] = ["forwarded", "in flight", "lost", "dropped"];
 
-/// Links with where nodes dial them, and their shapes: a line for each node that is dialled.
+/// Renders the addresses and conditions of each link, with one row per destination node.
 pub(crate) fn table_with_addresses(links: &[LinkDocument]) -> String {
     let rows = links.iter().flat_map(|link| {
         let row = |path: &PathDocument| {
@@ -23,7 +23,7 @@ pub(crate) fn table_with_addresses(links: &[LinkDocument]) -> String {
     render(&[&ADDRESS_HEADER[..], &SHAPE_HEADER].concat(), rows)
 }
 
-/// Links with their shapes, and what has become of their packets.
+/// Renders the conditions and packet counters of each link.
 pub(super) fn table_with_counts(links: &[LinkDocument]) -> String {
     let rows = links.iter().map(|link| {
         let ends = vec![link.from.to_string(), link.to.to_string()];
@@ -32,10 +32,10 @@ pub(super) fn table_with_counts(links: &[LinkDocument]) -> String {
     render(&[&SHAPE_HEADER[..], &COUNTS_HEADER].concat(), rows)
 }
 
-/// A table of rows that begin with the ends of a link.
+/// Renders rows whose first two cells are the endpoints of a link.
 fn render(header: &[&str], rows: impl Iterator<Item = Vec<String>>) -> String {
     let header = [&["from", "to"], header].concat();
-    // What stands behind the last column of words.
+    // All columns from `rtt` onward are numeric.
     let quantities = header.iter().position(|name| *name == "rtt").unwrap_or(0)..header.len();
     let mut table = text::table(&header, quantities);
     for row in rows {
@@ -60,7 +60,8 @@ fn shape_cells(link: &LinkDocument) -> Vec<String> {
     ]
 }
 
-/// Lost is what the link was told to lose; dropped is what had no room or nobody who takes it.
+/// Formats the counters. "Lost" covers simulated loss and partitions. "Dropped" covers full buffers
+/// and send failures.
 fn count_cells(counts: &Counts) -> Vec<String> {
     let dropped = &counts.dropped;
     [
